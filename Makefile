@@ -23,22 +23,22 @@ test: $(VENV)/.dev ## run all tests, JOBS=4 at a time (most wait for processes m
 	@$(BIN)/python -m pytest -q -n $(or $(JOBS),4) --dist loadscope --no-loadscope-reorder $(ARGS)
 
 sim: $(VENV)/.run ## simulate masters under faults: N=1000 seeds, or SEED=17 to replay one and hear its story
-	@$(BIN)/python -m testing.raft $(if $(SEED),--seed $(SEED),--count $(or $(N),200)) $(ARGS)
+	@$(BIN)/python -m tests.support.raft $(if $(SEED),--seed $(SEED),--count $(or $(N),200)) $(ARGS)
 
 chaos: $(VENV)/.run ## break real clusters under load for MINUTES=4, from SEED=1 on, and judge what clients saw
-	@$(BIN)/python -m testing.chaos.run --seed $(or $(SEED),1) --minutes $(or $(MINUTES),4) $(ARGS)
+	@$(BIN)/python -m tests.support.chaos.run --seed $(or $(SEED),1) --minutes $(or $(MINUTES),4) $(ARGS)
 
 fuzz: $(VENV)/.run ## fuzz every parser, guided by coverage: SECONDS=60 each, or TARGET=frames alone
 	@$(INSTALL) -e '.[fuzz]'
-	@$(BIN)/python -m testing.fuzz.run $(or $(TARGET),all) $(or $(SECONDS),60)
+	@$(BIN)/python -m tests.support.fuzz.run $(or $(TARGET),all) $(or $(SECONDS),60)
 
-report: $(VENV)/.run ## write docs/reliability.md anew: chaos for MINUTES=10, N=1000 simulated seeds
+report: $(VENV)/.run ## write docs/reference/reliability.md anew: chaos for MINUTES=10, N=1000 simulated seeds
 	@mkdir -p build && rm -f build/verdicts.jsonl
-	@$(BIN)/python -m testing.chaos.run --seed $(or $(SEED),1) --minutes $(or $(MINUTES),10) --json build/verdicts.jsonl || true
-	@$(BIN)/python -m testing.raft --count $(or $(N),1000) | tee build/simulated.txt || true
-	@$(BIN)/python -m testing.chaos.report build/verdicts.jsonl --simulated build/simulated.txt \
-		--commit "$$(git rev-parse --short HEAD) of $$(git log -1 --format=%cs)" > docs/reliability.md
-	@echo 'wrote docs/reliability.md'
+	@$(BIN)/python -m tests.support.chaos.run --seed $(or $(SEED),1) --minutes $(or $(MINUTES),10) --json build/verdicts.jsonl || true
+	@$(BIN)/python -m tests.support.raft --count $(or $(N),1000) | tee build/simulated.txt || true
+	@$(BIN)/python -m tests.support.chaos.report build/verdicts.jsonl --simulated build/simulated.txt \
+		--commit "$$(git rev-parse --short HEAD) of $$(git log -1 --format=%cs)" > docs/reference/reliability.md
+	@echo 'wrote docs/reference/reliability.md'
 
 check: $(VENV)/.dev ## format, lint, types, import rules, house rules
 	@$(BIN)/ruff format --check --quiet . || { echo 'not formatted; run: make format'; exit 1; }
@@ -52,15 +52,15 @@ format: $(VENV)/.dev ## let ruff format the code and sort the imports
 	@$(BIN)/ruff format --quiet .
 
 docs: $(VENV)/.dev ## write anew what the pages about commands, library and wire take from the code
-	@for page in cli library net_wire; do $(BIN)/python tests/unit/test_$${page}_document.py || exit 1; done
+	@for page in cli library wire_protocol; do $(BIN)/python tests/unit/docs/test_$${page}.py || exit 1; done
 
 bench: $(VENV)/.run ## measure dfs beside cp, disk and network: QUICK=1, ONLY=tree,calls, AGAINST=/mnt/peer, PAIR=../other
 	@$(BIN)/python -m bench $(if $(QUICK),--preset quick) $(if $(ONLY),--only $(ONLY)) \
 		$(if $(AGAINST),--against $(AGAINST)) $(if $(PAIR),--pair $(PAIR)) $(ARGS)
 
-performance: $(VENV)/.run ## write docs/performance.md anew on a quiet machine, as root (20 minutes; QUICK=1)
+performance: $(VENV)/.run ## write docs/reference/performance.md anew on a quiet machine, as root (20 minutes; QUICK=1)
 	@$(INSTALL) -e '.[bench]'
-	@$(BIN)/python -m bench $(if $(QUICK),--preset quick) --page $(or $(PAGE),docs/performance.md) $(ARGS)
+	@$(BIN)/python -m bench $(if $(QUICK),--preset quick) --page $(or $(PAGE),docs/reference/performance.md) $(ARGS)
 
 newest: ## try the newest versions of all dependencies in .venv-newest; when all checks and tests pass, they are locked
 	@$(MAKE) --no-print-directory check test VENV=.venv-newest LOCK=/dev/null

@@ -38,7 +38,7 @@ from dfs.net.messages import (
     MakeDirectory,
 )
 from dfs.net.parts import NewChunk, NewExtent, PackedFile
-from testing.in_process.masters import MIB, MasterTrio, PretendServer
+from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
 
 COUNTS = (10_000, 1_000_000)
 SERVERS = 12

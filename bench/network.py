@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from bench.signals import undisturbed
-from testing.chaos.namespaces import Namespaces, is_permitted
+from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 __all__ = ["Network", "enter", "is_permitted", "laid_out"]
 SERVERS, CLIENTS = "servers", "clients"

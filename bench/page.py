@@ -1,4 +1,4 @@
-"""docs/performance.md and its plots, written from a report. Run `make performance`.
+"""docs/reference/performance.md and its plots, written from a report. Run `make performance`.
 
 matplotlib (the optional extra `bench`) draws the curves as SVG files. The same report gives the same bytes.
 """

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import DfsError
-from dfs.level import LEVEL_FIRST
+from dfs.feature_level import LEVEL_FIRST
 from dfs.log import configure
 from dfs.master.raft_state import RaftLog
 from dfs.net.auth import ClusterKey

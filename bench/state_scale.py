@@ -53,7 +53,7 @@ from dfs.raft.checkpoint import (
     read_pieces,
     verify_checkpoint,
 )
-from testing.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import MasterTrio, PretendServer
 
 START_MS = 1_750_000_000_000
 SERVERS = 12

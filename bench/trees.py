@@ -22,7 +22,7 @@ from bench.figures import Key
 from bench.rounds import Measure, Site
 from bench.targets import Where, clients_of
 from dfs.cli.group import cli
-from dfs.cli.verbs import VERBS
+from dfs.cli.registry import VERBS
 from dfs.errors import DfsError
 from dfs.testing.cluster import ClusterUnderTest
 

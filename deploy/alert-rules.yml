@@ -1,4 +1,4 @@
-# Alerts for Prometheus on the metrics of dfs (docs/metrics.md). Load it with `rule_files` in prometheus.yml.
+# Alerts for Prometheus on the metrics of dfs (docs/reference/metrics.md). Load it with `rule_files` in prometheus.yml.
 # `job="dfs"` must be the name of the scrape job; severity: page = wake somebody up, ticket = within a day.
 
 groups:
@@ -102,7 +102,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "disk {{ $labels.disk }} of {{ $labels.instance }} failed"
-          action: "'Replace a chunk server or disk' in docs/operating.md"
+          action: "'Replace a chunk server or disk' in docs/admin/operating.md"
       - alert: DfsNearlyFull
         expr: max(dfs_free_bytes) / max(dfs_capacity_bytes) < 0.1
         for: 30m

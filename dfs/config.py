@@ -21,8 +21,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, TypeVar
 
-from dfs.counted_nouns import count_text
 from dfs.errors import ConfigError
+from dfs.formatting import count_text
 
 # Three masters and four chunk servers on this machine, loopback only. The file is a link to the repository's.
 DEFAULT_CONFIG: Final = Path(__file__).with_name("config_default.ini")  # what `dfs up` begins a new cluster with
@@ -122,7 +122,7 @@ class ClusterConfig:
     disk_reserve: int = 1 * GIB  # free bytes that a data directory keeps; below it no new chunk is taken
     fsync: bool = True
     local_reads: bool = True  # whether readers on a chunk server's machine are given its open files
-    old_clients: bool = False  # whether masters go on taking clients of level 1 after the upgrade (dfs.level)
+    old_clients: bool = False  # whether masters go on taking clients of level 1 after the upgrade (dfs.feature_level)
     heartbeat_interval_s: float = 1.0
     dead_after_s: float = 10.0
     repair_after_s: float = 60.0
@@ -172,7 +172,7 @@ def folder_reason(error: OSError) -> str:
     reason = error.strerror or str(error)
     if error.errno == errno.EROFS:
         reason += " (is the disk mounted so? Else add the folder to ReadWritePaths of the daemon's unit: see"
-        reason += " 'Machines and disks' in docs/deploying.md)"
+        reason += " 'Machines and disks' in docs/admin/deploying.md)"
     elif error.errno == errno.EACCES:
         reason += " (it has to belong to the user that runs the daemon)"
     return reason
@@ -354,7 +354,7 @@ _CLUSTER_PATHS = ("secret_file", "run_dir")
 
 # --- the file -------------------------------------------------------------------------------------
 
-SYSTEM_CONFIG = Path("/etc/dfs/cluster.ini")  # of a machine whose daemons systemd runs (docs/deploying.md)
+SYSTEM_CONFIG = Path("/etc/dfs/cluster.ini")  # of a machine whose daemons systemd runs (docs/admin/deploying.md)
 
 
 def find_config(explicit: str | None, environ: Mapping[str, str], cwd: Path) -> Path | None:

@@ -21,7 +21,8 @@ SessionId = NewType("SessionId", bytes)  # a client's exactly-once session
 def new_chunk_handle(allocated_ms: int = 0) -> ChunkHandle:
     """Draw a handle that says when the leading master allocated it (milliseconds since 1970).
 
-    Whether an uncommitted chunk is too old is then no matter of a chunk server's clock (docs/healing.md). The time is
+    Whether an uncommitted chunk is too old is then no matter of a chunk server's clock
+    (docs/internals/healing.md). The time is
     last, so that the folders of a disk, named by the first digits, fill evenly.
     """
     time_ms = min(max(0, allocated_ms), _TIME_MAX_MS)

@@ -15,7 +15,7 @@ MODULE_LINES_MAX = 800
 FORBIDDEN_NAMES = frozenset({"utils", "util", "common", "helper", "helpers", "manager", "managers", "misc"})
 ALL = sorted(ROOT.glob("[a-z]*/**/*.py"))
 SHIPPED = [path for path in ALL if path.is_relative_to(ROOT / "dfs")]
-TESTS = [path for path in ALL if path.is_relative_to(ROOT / "tests") or path.is_relative_to(ROOT / "testing")]
+TESTS = [path for path in ALL if path.is_relative_to(ROOT / "tests")]
 SHARED_DRAW = re.compile(r"(?<![\w.])random\.(?!Random\b|SystemRandom\b)\w+")
 BROAD_EXCEPT = re.compile(r"except\s*:|except\b[^:]*\b(Base)?Exception\b")
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -127,6 +127,6 @@ def test_relative_links_between_the_documents_lead_somewhere() -> None:
 
 def test_tests_that_the_documents_name_exist() -> None:
     names = {name for path in TESTS for name in re.findall(r"def (test_\w+)", text_of(path))}
-    for document in [ROOT / "README.md", ROOT / "docs" / "guarantees.md"]:
+    for document in [ROOT / "README.md", ROOT / "docs" / "reference" / "guarantees.md"]:
         named = set(re.findall(r"`(test_\w+)`", document.read_text(encoding="utf-8")))
         assert named <= names, f"{document.name} names tests that do not exist: {sorted(named - names)}"

@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from dfs.chaos.scenario import Fault, FaultKind
-from dfs.counted_nouns import count_text
+from dfs.formatting import count_text
 
 SILENT_S_MAX = 10.0  # a master that nobody broke may be slow to answer for so long
 SINGLE_S_MAX = 15.0  # a last replica is copied at once; a write that met the fault may leave one for a moment

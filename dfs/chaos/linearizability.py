@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dfs.counted_nouns import count_text
+from dfs.formatting import count_text
 
 STORY_CALLS = 8  # that a story quotes
 UNKNOWN: Any = type("Unknown", (), {"__repr__": lambda _self: "UNKNOWN"})()  # an outcome that nobody saw

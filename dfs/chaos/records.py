@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from dfs.chaos.linearizability import UNKNOWN, Call
 from dfs.checksum import crc32c
-from dfs.counted_nouns import count_text
 from dfs.errors import DfsError
+from dfs.formatting import count_text
 
 T = TypeVar("T")
 DEFINITE: dict[str, str] = {"already_exists": "exists", "not_found": "missing"}  # error codes that are results

@@ -15,8 +15,8 @@ from dfs.chaos.linearizability import UNKNOWN
 from dfs.chaos.records import TimedCall
 from dfs.chaos.timeline import Picture, Timeline, draw_up
 from dfs.chaos.verdict import Moment, Outcome, Story, Verdict, at_share
-from dfs.counted_nouns import count_text
 from dfs.errors import ConfigError, NotFound
+from dfs.formatting import count_text
 
 TEXT, JSON, HISTORY, SVG, PNG = "report.txt", "report.json", "history.jsonl", "timeline.svg", "timeline.png"
 PNG_LIBRARY = "cairosvg"  # the extra `picture`

@@ -31,11 +31,11 @@ from dfs.chaos.verdict import Story, judge
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ClusterConfig, load_config
-from dfs.counted_nouns import count_text
 from dfs.errors import Conflict, DfsError, InvalidArgument
+from dfs.formatting import count_text
 from dfs.local.cluster import LocalCluster
 from dfs.local.ports import cluster_ini
-from dfs.signals import handled
+from dfs.system.signals import handled
 
 REPORT_PREFIX = "dfs-chaos-"
 ROOT_PREFIX = "/.chaos-"

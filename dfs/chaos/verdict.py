@@ -11,7 +11,7 @@ from itertools import pairwise
 from dfs.chaos.clients import BOOK, STILL_BOOK, YARD
 from dfs.chaos.linearizability import check, split
 from dfs.chaos.records import Acknowledged, Copied, History, check_copies, check_exactly_once, check_order
-from dfs.counted_nouns import count_text
+from dfs.formatting import count_text
 
 GAP_S = 1.0  # without any successful change for so long is a gap worth a mark: clients change things all the time
 

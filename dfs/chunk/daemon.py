@@ -21,7 +21,6 @@ from dfs.chunk.service import ChunkService
 from dfs.chunk.store import FileStore
 from dfs.chunk.tails.service import TailReports
 from dfs.config import ChunkServerConfig, ClusterConfig
-from dfs.descriptor_limit import raise_descriptor_limit
 from dfs.errors import ConfigError, DfsError
 from dfs.ids import ServerId
 from dfs.log import configure, get_logger
@@ -29,7 +28,8 @@ from dfs.net.auth import ClusterKey
 from dfs.net.listener import CONNECTIONS_MAX, Listener, ServeLimits, serve_forever
 from dfs.net.local import LocalListener
 from dfs.net.sockets import LOOK_AGAIN_S, MOVED_EVERY_S, LateAddresses
-from dfs.renewal import begin_anew
+from dfs.system.descriptor_limit import raise_descriptor_limit
+from dfs.system.renewal import begin_anew
 
 DRAIN_S = 1.0  # how long work in progress may take to end after a stop; writers try again elsewhere
 THREAD_END_S = 1.0  # how long the other threads may take

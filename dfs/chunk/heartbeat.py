@@ -17,8 +17,8 @@ from dfs import errors
 from dfs.chunk.replicas import ChunkStore
 from dfs.chunk.replicator import Replicator
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
+from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.ids import ChunkHandle
-from dfs.level import LEVEL, LEVEL_FIRST
 from dfs.log import get_logger, unexpected
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey
@@ -398,7 +398,7 @@ class ClusterFacts:
     """
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK, count_s: Callable[[], float] = boot_s) -> None:
-        self.level = LEVEL_FIRST  # nothing newer (dfs.level) is written to a disk
+        self.level = LEVEL_FIRST  # nothing newer (dfs.feature_level) is written to a disk
         self._clock = clock
         self._count_s = count_s
         self._zero_ms: int | None = None  # the cluster's time when `count_s` was 0

@@ -22,9 +22,9 @@ import msgspec
 from dfs.chunk.descriptors import is_there, opened_fd
 from dfs.config import folder_reason
 from dfs.errors import ConfigError, DiskFailed
-from dfs.file_handle import file_handle
 from dfs.ids import ID_SIZE, ServerId, id_text, new_server_id
 from dfs.log import get_logger
+from dfs.system.file_handle import file_handle
 
 DIRECTORY_FORMAT = 1
 IDENTITY_FILE = "server.json"

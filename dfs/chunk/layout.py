@@ -1,4 +1,5 @@
-"""The bytes of a replica's file: data, its block checksums, and a trailer that vouches for both (docs/chunk-format.md).
+"""The bytes of a replica's file: data, its block checksums, and a trailer that vouches for both
+(docs/internals/chunk-format.md).
 
 A file is `data | checksum list | trailer`. All integers are little-endian. The size of the file alone tells where each
 part starts, so one read at the end of the file yields list and trailer, and one CRC proves that both are whole.

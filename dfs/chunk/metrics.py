@@ -1,4 +1,4 @@
-"""All that a chunk server shows to a monitoring system (docs/metrics.md).
+"""All that a chunk server shows to a monitoring system (docs/reference/metrics.md).
 
 What a heartbeat carries (disks, scrubbing, copies) is shown as the last acknowledged one told it.
 """
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import dfs
 from dfs.log import unexpected
-from dfs.measures import Times
+from dfs.metrics import Times
 from dfs.net.metrics_port import Family, counter, gauge, times
 
 if TYPE_CHECKING:

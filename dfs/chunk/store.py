@@ -30,11 +30,11 @@ from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX, VOLUME_SIZE, OpenRecord,
 from dfs.chunk.writeback import start_writeback
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFailed, DiskFull
-from dfs.file_handle import write_at
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
-from dfs.measures import Times
+from dfs.metrics import Times
 from dfs.net.parts import DiskReport
+from dfs.system.file_handle import write_at
 
 SCAN_THREADS = 8  # folders of a disk read at the same time at start
 WRITEBACK_SIZE = 8 * 1024 * 1024  # bytes after which the kernel is told to start writing: the final sync is short then

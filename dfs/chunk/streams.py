@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from dfs.checksum import BLOCK_SIZE
 from dfs.errors import Overloaded
-from dfs.measures import Times, Totals
+from dfs.metrics import Times, Totals
 
 STREAMS_MAX = 64  # chunks being written here at the same time; more only make each other slower
 READS_MAX = 256  # reads being answered at the same time; they cost a thread and a descriptor, no buffer

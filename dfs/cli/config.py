@@ -11,7 +11,7 @@ import click
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import json_option, pass_cli, verb
-from dfs.client.cluster_search import system_config
+from dfs.client.rpc.cluster_search import system_config
 from dfs.client.settings import Settings
 from dfs.config import BOOLEANS, NAME, split_address
 from dfs.errors import ConfigError

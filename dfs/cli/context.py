@@ -86,13 +86,13 @@ class Cli:
 
     def find_config(self) -> Path | None:
         """Return the cluster.ini to use; `None`: there is none, or the settings name the masters."""
-        from dfs.client.cluster_search import find_config
+        from dfs.client.rpc.cluster_search import find_config
 
         return find_config(self.config, self.environ, self.settings)
 
     def way_to_own_cluster(self) -> str:
         """Return a hint for who reaches nobody, empty where there is no other cluster to be meant."""
-        from dfs.client.cluster_search import way_to_own_cluster
+        from dfs.client.rpc.cluster_search import way_to_own_cluster
 
         return self.way_out_of_folder() or way_to_own_cluster(self.config, self.environ, self.settings)
 
@@ -109,7 +109,7 @@ class Cli:
 
     def cluster_config(self) -> ClusterConfig:
         """Load the cluster.ini; raise `ConfigError` that says how to get one."""
-        from dfs.client.cluster_search import no_cluster
+        from dfs.client.rpc.cluster_search import no_cluster
         from dfs.config import load_config
 
         path = self.find_config()
@@ -119,7 +119,7 @@ class Cli:
 
     def access(self) -> tuple[ClusterAccess, float]:
         """Return the way to the cluster and its default timeout."""
-        from dfs.client.cluster_search import find_access
+        from dfs.client.rpc.cluster_search import find_access
 
         return find_access(self.find_config(), self.settings, self.settings_path)
 

@@ -29,7 +29,7 @@ EXIT_TERMINATED: Final = 143
 _DONE = "done; for `test`: true; for `status` and `fsck`: healthy; for `doctor`: nothing failed; for `chaos`: all held"
 _FAILED = "an operation failed; for `test`: false; for `status`: degraded; for `fsck`: NOT healthy; for `chaos`: broken"
 
-# What scripts may rely on; docs/cli.md and `dfs --help` print this table.
+# What scripts may rely on; docs/reference/cli.md and `dfs --help` print this table.
 EXIT_CODES: Final = (
     (EXIT_OK, _DONE),
     (EXIT_FAILED, _FAILED),

@@ -1,6 +1,6 @@
 """How verbs are declared, found and run: global options, names and aliases, and the last line of defence.
 
-A verb is imported when it is used. `dfs.cli.verbs` has the table of verbs, `dfs.cli.exit_codes` that of exit codes.
+A verb is imported when it is used. `dfs.cli.registry` has the table of verbs, `dfs.cli.exit_codes` that of exit codes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dfs.cli import exit_codes
 from dfs.cli.context import Cli
 from dfs.cli.output import escape_controls
 from dfs.cli.quantities import Seconds
-from dfs.cli.verbs import ADVICE, ALIASES, HIDDEN, NEVER_SUGGESTED, VERBS
+from dfs.cli.registry import ADVICE, ALIASES, HIDDEN, NEVER_SUGGESTED, VERBS
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

@@ -12,7 +12,7 @@ import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from dfs import counted_nouns
+from dfs import formatting as counted_nouns
 
 if TYPE_CHECKING:
     from dfs.net.parts import FileStatus

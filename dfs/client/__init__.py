@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from dfs.client.appender import Appender
-    from dfs.client.connections import ClusterAccess, ReadRules
     from dfs.client.filesystem import DfsClient, FileChecksum
     from dfs.client.open_file import DfsFile
+    from dfs.client.rpc.connections import ClusterAccess, ReadRules
     from dfs.client.writer import DfsWriter
     from dfs.net.parts import FileStatus, Kind
 

@@ -1,4 +1,5 @@
-"""Record append as a program sees it: records go in, their offsets come out, each exactly once (docs/record-append.md).
+"""Record append as a program sees it: records go in, their offsets come out, each exactly once
+(docs/internals/record-append.md).
 
 One batch is under way at a time; what is appended meanwhile goes into the next one. So many waiting records cost one
 round along the chain, and their order is the order of the calls.
@@ -23,10 +24,10 @@ from itertools import repeat
 from dfs import errors
 from dfs.checksum import Buffer, crc32c
 from dfs.client.attributes import creator
-from dfs.client.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard
-from dfs.client.masters import Masters
 from dfs.client.parallel import begin
 from dfs.client.plan import backoff_s, patience_s, pick
+from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard
+from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline, draw
 from dfs.errors import DfsError
 from dfs.ids import ID_SIZE, ChunkHandle, id_text

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dfs import paths
-from dfs.client.masters import Caller
+from dfs.client.rpc.masters import Caller
 from dfs.errors import DfsError, InvalidArgument, NoAttribute, Unsupported
-from dfs.level import LEVEL_ATTRIBUTES
+from dfs.feature_level import LEVEL_ATTRIBUTES
 from dfs.net import messages as m
 from dfs.net.parts import TIME_MS_MAX, TIME_NOW, FileStatus, Kind, LocatedFile, NewAttributes
 

@@ -19,32 +19,32 @@ import msgspec
 from dfs import paths
 from dfs.checksum import Buffer
 from dfs.client.admin import ClusterAdmin
-from dfs.client.allocation import ChunkReserve
 from dfs.client.appender import Appender, finish_appending
 from dfs.client.attributes import attributes_of, creator, told
-from dfs.client.chunk_reads import ReadCounts, ReplicaReader
-from dfs.client.chunk_writes import ChunkWriter
-from dfs.client.cluster_search import find_access, find_config
-from dfs.client.connections import READ_RULES, ChannelPool, ClusterAccess, ForkGuard, ReadRules
-from dfs.client.download import Download, FileChecksum
 from dfs.client.inspection import Inspection
 from dfs.client.local_files import local_error
-from dfs.client.local_reads import LocalReplicas
 from dfs.client.locks import LockCalls
-from dfs.client.many_reads import ManyFetcher, ManyReader
-from dfs.client.masters import Calls, Masters
 from dfs.client.open_file import DfsFile
 from dfs.client.packs import Failures, HeldItem, Packer, PackEvents, PackItem
 from dfs.client.plan import ServerHealth
 from dfs.client.quotas import Quotas
+from dfs.client.read.batch import ManyFetcher, ManyReader
+from dfs.client.read.chunks import ReadCounts, ReplicaReader
+from dfs.client.read.download import Download, FileChecksum
+from dfs.client.read.local_replicas import LocalReplicas
 from dfs.client.repacking import Repacking, RepackReport, is_fragmented, merge_extents
+from dfs.client.rpc.cluster_search import find_access, find_config
+from dfs.client.rpc.connections import READ_RULES, ChannelPool, ClusterAccess, ForkGuard, ReadRules
+from dfs.client.rpc.masters import Calls, Masters
 from dfs.client.servers import ServerAdmin
 from dfs.client.settings import Settings, settings_path
 from dfs.client.snapshots import Snapshots
-from dfs.client.sources import Source, Target, named, opened, pack_item
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import Unpacker, UnpackEvents, UnpackItem
-from dfs.client.upload import NO_CALL, Upload
+from dfs.client.write.allocation import ChunkReserve
+from dfs.client.write.chunks import ChunkWriter
+from dfs.client.write.sources import Source, Target, named, opened, pack_item
+from dfs.client.write.upload import NO_CALL, Upload
 from dfs.client.writer import DfsWriter, TextWriter, checked_mode
 from dfs.clock import Deadline
 from dfs.errors import (

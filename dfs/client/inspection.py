@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from dfs import paths
-from dfs.client.connections import ChannelPool, exchange
-from dfs.client.masters import Caller, Calls, Masters
+from dfs.client.rpc.connections import ChannelPool, exchange
+from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError, DiskFailed, NotADirectory, NotFound, Overloaded
 from dfs.ids import ChunkHandle, ServerId

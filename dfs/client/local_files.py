@@ -19,9 +19,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
-from dfs.client.local_reads import SharedFd
+from dfs.client.read.local_replicas import SharedFd
 from dfs.errors import AlreadyExists, Conflict, DfsError, IsADirectory, LocalFileError, NotADirectory, NotFound
-from dfs.file_handle import write_at
+from dfs.system.file_handle import write_at
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

@@ -18,7 +18,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.client.attributes import AttributeCalls
-from dfs.client.masters import Caller, Calls, Masters
+from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, DfsError, FileLocked, NoQuorum, NotFound
 from dfs.ids import new_session_id
 from dfs.log import get_logger

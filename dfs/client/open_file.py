@@ -15,12 +15,12 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from dfs.client.chunk_reads import ReplicaReader
-from dfs.client.connections import ForkGuard
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import Located, Relocate, pick
-from dfs.client.read_requests import RangeReading, Slice, inline_content
-from dfs.client.readahead import ReadAhead, Stream, filled
+from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.readahead import ReadAhead, Stream, filled
+from dfs.client.read.requests import RangeReading, Slice, inline_content
+from dfs.client.rpc.connections import ForkGuard
 from dfs.errors import InvalidArgument, ProtocolError
 from dfs.net.messages import RANGES_SIZE_MAX, LocateReply
 from dfs.net.parts import FileStatus

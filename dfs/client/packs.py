@@ -19,7 +19,7 @@ from dfs.checksum import Buffer
 from dfs.client.attributes import attributes_of, creator, kept_time_us
 from dfs.client.local_files import local_error
 from dfs.client.parallel import Cancellation, in_order
-from dfs.client.upload import Upload
+from dfs.client.write.upload import Upload
 from dfs.errors import Conflict, DeadlineExceeded, DfsError, Retry
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent, PackedFile

@@ -10,7 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TypeVar
 
-from dfs.client.connections import ForkGuard
+from dfs.client.rpc.connections import ForkGuard
 from dfs.clock import Deadline
 from dfs.errors import Overloaded
 from dfs.net.blocking import Channel

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dfs import paths
-from dfs.client.masters import Caller
+from dfs.client.rpc.masters import Caller
 from dfs.errors import InvalidArgument
 from dfs.net import messages as m
 from dfs.net.parts import QuotaStatus

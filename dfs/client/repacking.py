@@ -1,6 +1,7 @@
 """Move bytes anew so that space comes back and files stay quick to read; nobody sees a change of content.
 
-Repacking stores the files of half-empty shared chunks again (docs/small-files.md), in two walks over a tree: the first
+Repacking stores the files of half-empty shared chunks again (docs/internals/small-files.md), in
+two walks over a tree: the first
 adds up what is alive of each chunk, the second moves. Merging turns the many small extents of a file into few large
 ones. The masters move no bytes, so the client that made the extents, or an administrator's, does the work.
 
@@ -17,12 +18,12 @@ from pathlib import Path
 from typing import Final
 
 from dfs import paths
-from dfs.client.chunk_reads import ReplicaReader
-from dfs.client.download import Download
 from dfs.client.packs import PACK_SIZE, PACKED_FILE_SIZE_MAX
 from dfs.client.parallel import Cancellation
+from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.download import Download
 from dfs.client.unpacking import UnpackItem, is_packable, plan_runs, read_run
-from dfs.client.upload import NO_CALL, Upload
+from dfs.client.write.upload import NO_CALL, Upload
 from dfs.errors import Conflict
 from dfs.ids import ChunkHandle
 from dfs.net import messages as m

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from dfs import paths
-from dfs.client.masters import Caller
+from dfs.client.rpc.masters import Caller
 from dfs.clock import Deadline
 from dfs.config import host_of, is_loopback
 from dfs.net import messages as m

@@ -22,7 +22,7 @@ from dfs.config import REPLICATION_MAX, decode_text
 from dfs.errors import ConfigError, DfsError
 
 if TYPE_CHECKING:
-    from dfs.client.connections import ReadRules
+    from dfs.client.rpc.connections import ReadRules
 
 ENVIRONMENT_KEY: Final = "DFS_SETTINGS"
 FILE_NAME: Final = "metadata.json"
@@ -102,7 +102,7 @@ class Settings:
 
     def read_rules(self) -> ReadRules:
         """Return how this user wants chunks to be read."""
-        from dfs.client.connections import ReadRules  # noqa: PLC0415 - `dfs pwd` needs no network
+        from dfs.client.rpc.connections import ReadRules  # noqa: PLC0415 - `dfs pwd` needs no network
 
         return ReadRules(local=self.local_reads, hedged=self.hedged_reads, rack=self.rack or "")
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from dfs import paths
-from dfs.client.masters import Caller, Calls, Masters
+from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.errors import InvalidArgument
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus

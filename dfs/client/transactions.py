@@ -13,8 +13,8 @@ from dfs.client.attributes import creator
 from dfs.client.local_files import copy_all
 from dfs.client.packs import PACK_SIZE
 from dfs.client.parallel import Cancellation
-from dfs.client.sources import opened
-from dfs.client.upload import Upload
+from dfs.client.write.sources import opened
+from dfs.client.write.upload import Upload
 from dfs.client.writer import DfsWriter, TextWriter
 from dfs.errors import InvalidArgument
 from dfs.net import messages as m

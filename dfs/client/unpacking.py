@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Final
 
 from dfs.checksum import BLOCK_SIZE
-from dfs.client.chunk_reads import ReplicaReader
 from dfs.client.local_files import write_new
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import SERVER_BAD_S, ReadPlan, pick
-from dfs.client.read_requests import BlockReading, IntoMemory
+from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.requests import BlockReading, IntoMemory
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.ids import ServerId

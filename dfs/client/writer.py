@@ -16,11 +16,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
-from dfs.client.allocation import KEPT_SIZE
-from dfs.client.connections import ForkGuard
 from dfs.client.local_files import PIECE_SIZE
 from dfs.client.parallel import Cancellation, CancelledTransfer, begin
-from dfs.client.upload import Commit, Upload, check_count
+from dfs.client.rpc.connections import ForkGuard
+from dfs.client.write.allocation import KEPT_SIZE
+from dfs.client.write.upload import Commit, Upload, check_count
 from dfs.errors import InvalidArgument
 from dfs.net.parts import FileStatus, NewChunk
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.client import ClusterAccess, DfsClient
-from dfs.client.connections import fork_count
+from dfs.client.rpc.connections import fork_count
 from dfs.errors import InvalidArgument
 
 _lock = threading.Lock()

@@ -8,8 +8,8 @@ from statistics import median
 
 from dfs.client.inspection import NodeAnswer
 from dfs.config import ClusterConfig, host_of, is_loopback, way_to_start
-from dfs.counted_nouns import count_text, size_text
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, DfsError, VersionMismatch
+from dfs.formatting import count_text, size_text
 from dfs.local.findings import Finding, fail, names_text, ok, warn
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import MasterStatus, ServerStatus
@@ -22,7 +22,7 @@ NOTHING_SAID: Mapping[str, str] = {}
 FIND_THE_LOST = (
     "look at the network between it and the other masters. If these say that their disks were replaced, other folders"
     " were in their place for a while: replace the one that hears no leader, and no other (see 'Replace a master' in"
-    " docs/operating.md)"
+    " docs/admin/operating.md)"
 )
 JOURNAL_LONG = 1_000_000  # entries without a checkpoint; masters write one every 200,000
 
@@ -285,7 +285,9 @@ def _judge_server(server: ServerStatus, said: str) -> Iterator[Finding]:
     for disk in server.disks:
         where, what, why = f"{server.info.name}: {disk.path}", f"{disk.state}: {disk.reason}", "no new chunk goes there"
         if disk.state == "failed":
-            todo = "mend what it says; if the disk is broken: 'Replace a chunk server or disk' in docs/operating.md"
+            todo = (
+                "mend what it says; if the disk is broken: 'Replace a chunk server or disk' in docs/admin/operating.md"
+            )
             yield fail("disk", where, what, f"{why}, and those there do not count", todo)
         elif disk.state != "ok":
             yield warn("disk", where, what, why, "free space, or add a disk or a server")

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dfs.config import ClusterConfig, host_of, is_loopback
-from dfs.counted_nouns import count_text, size_text
 from dfs.errors import DfsError
+from dfs.formatting import count_text, size_text
 from dfs.local import findings
 from dfs.local.findings import Finding, duration_text, fail, names_text, ok, warn
 

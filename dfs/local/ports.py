@@ -16,8 +16,8 @@ from types import MappingProxyType
 from typing import Final
 
 from dfs.config import is_loopback, split_address
-from dfs.counted_nouns import count_text
 from dfs.errors import DfsError
+from dfs.formatting import count_text
 
 LOOPBACK: Final = "127.0.0.1"
 PORTS = range(20_000, 32_000)  # below the ports that the system hands out to outgoing connections

@@ -23,7 +23,7 @@ from typing import Any
 
 from dfs.errors import ConfigError, InternalError
 from dfs.log import FILE_VARIABLE
-from dfs.system_calls import pidfd_open, pidfd_send_signal
+from dfs.system.syscalls import pidfd_open, pidfd_send_signal
 
 MARK_SUFFIX = ".mark"
 LOG_SUFFIX = ".log"

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from dfs.config import ClusterConfig, MasterConfig
-from dfs.counted_nouns import count_text
-from dfs.level import LEVEL_FIRST
+from dfs.feature_level import LEVEL_FIRST
+from dfs.formatting import count_text
 from dfs.local.cluster_findings import CLUSTER_TIME, wrong_clock, wrong_clocks
 from dfs.local.findings import Finding, fail, names_text, warn
 from dfs.net.messages import GetClusterStatusReply
@@ -20,11 +20,11 @@ from dfs.net.parts import MasterStatus
 
 MOUNT = (
     "if a disk is not mounted, stop that master, mount the disk, and start it again (see 'Masters without their state'"
-    " in docs/operating.md)"
+    " in docs/admin/operating.md)"
 )
 WAY_OUT_OF_SOME = (
     "if a newer export or data_dir of the masters can be found, use it before anything else is stored (see 'Export and"
-    " import' in docs/operating.md); else they are only kept"
+    " import' in docs/admin/operating.md); else they are only kept"
 )
 
 

@@ -13,8 +13,8 @@ from dfs.checksum import crc_of_zeros
 from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.errors import InvalidArgument, NotEnoughServers, Unsupported
+from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_mark, new_writers_handle
-from dfs.level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 from dfs.master.healing.servers import ClusterView, Liveness, replaced_ones, why_no_chunk
 from dfs.master.state.extents import HOLE

@@ -12,9 +12,8 @@ from typing import Any
 
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ClusterConfig, MasterConfig, folder_reason
-from dfs.descriptor_limit import raise_descriptor_limit
 from dfs.errors import ConfigError, DfsError
-from dfs.level import LEVEL_BOUND_HELLO
+from dfs.feature_level import LEVEL_BOUND_HELLO
 from dfs.log import configure, get_logger
 from dfs.master.duties import OptionsDuty, all_duties, run_duty, run_turn
 from dfs.master.raft_state import RaftLog
@@ -26,7 +25,8 @@ from dfs.master.writers import WritersDuty
 from dfs.net.aio_server import CONNECTIONS_MAX, AioServer
 from dfs.net.auth import ClusterKey
 from dfs.net.sockets import LOOK_AGAIN_S, MOVED_EVERY_S, LateAddresses
-from dfs.renewal import begin_anew
+from dfs.system.descriptor_limit import raise_descriptor_limit
+from dfs.system.renewal import begin_anew
 
 DESCRIPTORS_WANTED = CONNECTIONS_MAX + 256  # the rest: journal, raft connections, logs
 STATE_FOLDER = "raft"  # what the log makes in a data directory

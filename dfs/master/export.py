@@ -2,10 +2,10 @@
 
 Line 1 is the header, then one record per line in the order of the dump, then a trailer with the number of records of
 each type and the CRC32C of all bytes before it. Ids are hex, sizes bytes, times milliseconds since 1970. The header
-names the level of the state (dfs.level) unless it is the first one.
+names the level of the state (dfs.feature_level) unless it is the first one.
 
 An import verifies all lines before it writes, and a directory is complete or untouched. Every master of the cluster
-gets the same state at the same place of the same log, so none of them needs the others (docs/masters.md).
+gets the same state at the same place of the same log, so none of them needs the others (docs/internals/masters.md).
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ import msgspec
 
 from dfs.checksum import crc32c
 from dfs.errors import AlreadyExists, DfsError, StorageCorrupt, VersionMismatch
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.ids import ChunkHandle
-from dfs.level import LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.master.state import checkpoint_rows as rows
 from dfs.master.state import extents
 from dfs.master.state.checkpoint import PIECE_SIZE, SEPARATION, read_piece

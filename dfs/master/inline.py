@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from dfs.checksum import crc32c
 from dfs.clock import Clock, Deadline
 from dfs.errors import DfsError, Overloaded, ProtocolError
+from dfs.feature_level import LEVEL_INLINE
 from dfs.ids import ChunkHandle, ServerId
-from dfs.level import LEVEL_INLINE
 from dfs.log import get_logger
 from dfs.master.chunk_locator import ChunkLocator
 from dfs.master.leadership import Leadership

@@ -6,7 +6,7 @@ import asyncio
 import time
 from typing import Final
 
-from dfs.measures import Times, TimesByLabel, Totals
+from dfs.metrics import Times, TimesByLabel, Totals
 
 LAG_INTERVAL_S: Final = 0.1  # between two looks at how late the loop is
 

@@ -1,4 +1,4 @@
-"""All that a master shows to a monitoring system (docs/metrics.md).
+"""All that a master shows to a monitoring system (docs/reference/metrics.md).
 
 Numbers of the replicated state come from every master; those about chunk servers from the leader alone, since only it
 hears them: on other masters they are absent, not 0.

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from dfs.clock import boot_s
 from dfs.errors import DfsError, LimitExceeded, NoQuorum, NotLeader, OutcomeUnknown, Overloaded
-from dfs.level import LEVEL
+from dfs.feature_level import LEVEL
 from dfs.log import get_logger
 from dfs.net.auth import ClusterKey
 from dfs.raft.batching import BATCH_WAIT_S, BatchDelay

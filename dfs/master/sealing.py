@@ -1,4 +1,4 @@
-"""Decide how a tail ends: at which length, and on which servers (docs/record-append.md). Pure.
+"""Decide how a tail ends: at which length, and on which servers (docs/internals/record-append.md). Pure.
 
 Every acknowledgement needed all servers of the chain, so each fenced server holds all acknowledged records, and nothing
 can be acknowledged any more. Any of their lengths would do; the rules below are about losing as few copies as possible.

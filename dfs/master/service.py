@@ -18,7 +18,7 @@ import dfs
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError, InvalidArgument, ProtocolError
-from dfs.level import LEVEL, LEVEL_ATTRIBUTES
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
 from dfs.log import get_logger, unexpected
 from dfs.master.administration import MasterAdmin, ServerAdministration
 from dfs.master.chunk_locator import ChunkLocator, server_info
@@ -351,7 +351,7 @@ class MasterService:
         heard of the servers within `dead_after`, as a true leader does; a chain that does not work is tried anew
         elsewhere. The chunks exist for nobody before a commit, which goes through the log of the true leader and is
         judged by *its* state: servers that are not registered there and chunks from before the horizon are refused
-        (docs/healing.md), whoever allocated them. So a round to the other masters would buy nothing.
+        (docs/internals/healing.md), whoever allocated them. So a round to the other masters would buy nothing.
         """
         self.leadership.require()
         return self._access.allocate(message)

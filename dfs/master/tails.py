@@ -1,6 +1,7 @@
 """The leader opens tails, seals them, and says which are no longer needed.
 
-Every step may be repeated by any leader after any failure between two of them: docs/record-append.md. The length at
+Every step may be repeated by any leader after any failure between two of them:
+docs/internals/record-append.md. The length at
 which to seal is decided in dfs.master.sealing.
 """
 
@@ -17,8 +18,8 @@ import msgspec
 from dfs import errors
 from dfs.clock import Clock, Deadline
 from dfs.config import ClusterConfig
+from dfs.feature_level import LEVEL_ATTRIBUTES
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
-from dfs.level import LEVEL_ATTRIBUTES
 from dfs.log import get_logger
 from dfs.master.chunk_locator import ChunkLocator, ServerTable
 from dfs.master.healing.servers import ClusterView, Liveness

@@ -1,4 +1,4 @@
-"""The end of an upgrade: who still runs an older program, and the raise of the common level (dfs.level).
+"""The end of an upgrade: who still runs an older program, and the raise of the common level (dfs.feature_level).
 
 Nothing ends an upgrade but an administrator: until then every node can go back to the release before. A cluster that
 never had a file has nothing to go back to, so it begins at the newest level as soon as all its masters are there.
@@ -14,8 +14,8 @@ from collections.abc import Mapping
 
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
+from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.ids import new_mark
-from dfs.level import LEVEL, LEVEL_FIRST
 from dfs.log import get_logger
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership

@@ -11,8 +11,8 @@ from collections import deque
 
 from dfs.clock import Clock
 from dfs.errors import Conflict, Overloaded
+from dfs.feature_level import LEVEL_WRITERS
 from dfs.ids import allocated_ms, new_mark
-from dfs.level import LEVEL_WRITERS
 from dfs.log import get_logger
 from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.leadership import Leadership

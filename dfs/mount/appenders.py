@@ -1,7 +1,7 @@
 """The appenders of files that many small records are added to, kept for a while after their last use.
 
 A file that is appended to now and then gets an extent each time. Where these become many, as in a log, records go to
-its open tail instead (docs/record-append.md), which costs the masters nothing.
+its open tail instead (docs/internals/record-append.md), which costs the masters nothing.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
 """Changes of the cluster that a server of a folder may have made before it died: they are made again under their first
-names, so that the masters give the first reply again (docs/architecture.md, "Calls that happen exactly once").
+names, so that the masters give the first reply again (docs/internals/architecture.md, "Calls that
+happen exactly once").
 
 Each call is noted before it is sent, and its reply before anything else is done. The next server does the same work
 from its beginning: a request that the kernel sends again, or a commit that was under way. So does the same server when
@@ -14,7 +15,7 @@ from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from typing import Final
 
-from dfs.client.masters import Send
+from dfs.client.rpc.masters import Send
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger

@@ -16,12 +16,12 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.client.appender import Appender
 from dfs.client.attributes import told
 from dfs.client.locks import LockHolder
-from dfs.client.masters import Masters
 from dfs.client.open_file import DfsFile
 from dfs.client.parallel import Cancellation
+from dfs.client.rpc.masters import Masters
 from dfs.client.servers import room
-from dfs.client.sources import opened
-from dfs.client.upload import NO_CALL
+from dfs.client.write.sources import opened
+from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.mount.calls import CallNotes
 from dfs.mount.changes import Changes, Part, Region, close_ones

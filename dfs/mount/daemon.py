@@ -42,7 +42,7 @@ from dfs.mount.notes import Notes
 from dfs.mount.options import MountOptions
 from dfs.mount.server import Server, begin, notify
 from dfs.net.auth import ClusterKey
-from dfs.signals import handled
+from dfs.system.signals import handled
 
 READY: Final = b"ready"
 ASK_AGAIN_S: Final = 1.0  # between two attempts to reach a cluster that is waited for

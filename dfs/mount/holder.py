@@ -20,7 +20,7 @@ from typing import Final
 
 from dfs.log import get_logger
 from dfs.mount.records import make_memory
-from dfs.system_calls import pidfd_open
+from dfs.system.syscalls import pidfd_open
 
 DEATHS_MAX: Final = 30  # in a row; then the folder is given up, so that no program waits for ever
 LIFE_MIN_S: Final = 0.5  # of a server that was killed, for its death not to be one in a row

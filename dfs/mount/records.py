@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from dfs.checksum import Buffer
-from dfs.system_calls import memfd_create
+from dfs.system.syscalls import memfd_create
 
 MEMORY_SIZE: Final = 64 * 1024**3  # bytes of addresses; only what is written takes memory
 LARGE_SIZE: Final = 64 * 1024  # bytes of a record from which on its memory may be given back

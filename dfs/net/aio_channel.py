@@ -20,7 +20,7 @@ from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceed
 from dfs.net.auth import ClusterKey
 from dfs.net.frames import FrameHead, FrameParser, encode_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode
-from dfs.net.names import NAMES
+from dfs.net.resolver import NAMES
 from dfs.net.session import HANDSHAKE_TIMEOUT_S, Handshake, Role
 from dfs.net.sockets import (
     address_text,

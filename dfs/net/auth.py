@@ -1,6 +1,7 @@
 """The cluster secret, the keys made from it, and the tokens that let a client touch one chunk.
 
-A token is 26 bytes (docs/wire-protocol.md): format, rights, expiry and a truncated HMAC-SHA256 that also covers the
+A token is 26 bytes (docs/internals/wire-protocol.md): format, rights, expiry and a truncated
+HMAC-SHA256 that also covers the
 chunk handle, which therefore need not be inside. Masters sign, chunk servers check; clients only carry them.
 """
 

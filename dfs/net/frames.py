@@ -1,6 +1,6 @@
 """The one frame format of all connections: how bytes become heads, and heads become bytes.
 
-The layout is documented byte by byte in docs/wire-protocol.md and pinned by golden frames.
+The layout is documented byte by byte in docs/internals/wire-protocol.md and pinned by golden frames.
 
 All integers are little-endian. A frame is prefix, header (`header_size`) and payload (`payload_size`). The prefix CRC
 covers the 32 bytes before it and is checked before a size is believed; the header CRC covers the header. The payload is

@@ -28,7 +28,7 @@ from prometheus_client.utils import floatToGoString
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger
-from dfs.measures import BOUNDS_S, TimesSnapshot
+from dfs.metrics import BOUNDS_S, TimesSnapshot
 from dfs.net.sockets import LOOK_AGAIN_S, AddressNotReady, address_text, listening_socket
 
 CONNECTIONS_MAX = 4

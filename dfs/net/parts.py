@@ -318,7 +318,7 @@ class MasterStatus(Part, frozen=True, array_like=True):
     checkpoint_age_s: float = -1.0
     stale_s: float = -1.0  # its state is at most so old; -1.0 when it cannot tell
     unexpected_count: int = 0  # errors since its start that its code did not expect; each is in its log
-    level: int = 1  # the newest that its program understands (dfs.level)
+    level: int = 1  # the newest that its program understands (dfs.feature_level)
     state_level: int = 1  # the one that its replicated state is at
     clock_ms: int = 0  # its time of day when it answered; 0: a program that does not tell
 
@@ -385,7 +385,7 @@ class ServerStatus(Part, frozen=True, array_like=True):
     stored_size: int = 0  # bytes of its replicas by the chunk map
     disk_wait_ms: int = 0  # how long a small synced write takes on its slowest disk
     unexpected_count: int = 0  # errors since its start that its code did not expect; each is in its log
-    level: int = 1  # the newest that its program understands (dfs.level)
+    level: int = 1  # the newest that its program understands (dfs.feature_level)
     clock_ahead_ms: int = 0  # how far its time of day is before the cluster's; negative: behind
 
 

@@ -9,7 +9,7 @@ Both sides show that they know the key of the cluster without sending it (challe
 Roles stand in the label and in the hellos, so a proof that is sent back (reflection) or recorded (replay) proves
 nothing. Versions stand in the hellos, so they cannot be talked down. The place is where the connection ends, so a
 handshake cannot be passed on: whoever sits on the port of a stopped daemon gets proofs for the port of the one that he
-dials, and the initiator did not dial that. docs/wire-protocol.md tells why two names of a place are enough.
+dials, and the initiator did not dial that. docs/internals/wire-protocol.md tells why two names of a place are enough.
 
 Programs of level 1 say an older hello: the first 40 bytes of this one under another magic, and proofs of no place. An
 acceptor answers each in its own kind. Whoever does not know a hello closes the connection without a word, so he is

@@ -20,7 +20,7 @@ from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import ConfigError, ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.log import get_logger
-from dfs.net.names import NAMES, Place, is_name
+from dfs.net.resolver import NAMES, Place, is_name
 
 KEEPALIVE_IDLE_S = 60  # then the kernel probes: a peer whose power failed does not hold a connection for ever
 KEEPALIVE_INTERVAL_S = 15

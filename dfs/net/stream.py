@@ -24,7 +24,7 @@ from dfs.checksum import Buffer
 from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
-from dfs.net.names import NAMES
+from dfs.net.resolver import NAMES
 from dfs.net.sockets import connect_error, is_self_connected, lost_error, place_text, places_of, share_s, tune
 
 KERNEL_WAIT_MAX_S: Final = 1.0  # longest single wait in the kernel; then the deadline is looked at again

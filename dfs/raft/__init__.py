@@ -19,5 +19,6 @@ Around that: `membership` keeps a master with an empty disk from voting, `identi
 names, `records` is the format of the journal's files, and `folder` reads the state of a master that does not run.
 
 Elections, log matching and the commit index are the library's, pysyncobj. All else is ours: disk, network, pre-vote,
-reads, checkpoints, and the cures of the library's faults (docs/raft-simulation.md). Only `engine` knows the library.
+reads, checkpoints, and the cures of the library's faults (docs/internals/raft-simulation.md). Only
+`engine` knows the library.
 """

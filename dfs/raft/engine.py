@@ -4,7 +4,7 @@
 committed entries to the state machine. Everything runs on one thread, and nothing in here waits.
 
 The library decides elections, log matching and the commit index. What is overridden, and why (the letters are those of
-docs/raft-simulation.md):
+docs/internals/raft-simulation.md):
 - term and vote go through the journal, and a second vote or a term going back stops the process (a);
 - the election deadline reads "never" until a pre-vote round was won (f1);
 - applying runs no pickle, and an exception stops the process instead of running the entry again for ever (e5, e6, e7);

@@ -1,7 +1,8 @@
 """The state in the folder of a master that does not run: its checkpoint, and all of its log after that.
 
 Not a byte is changed. For the day on which the masters have nothing but copies of their folders: the one with the
-longest log is exported, and all begin anew with that (docs/operating.md). The end of the log may hold changes that were
+longest log is exported, and all begin anew with that (docs/admin/operating.md). The end of the log
+may hold changes that were
 never acknowledged.
 """
 

@@ -111,7 +111,7 @@ class Identity:
                 f"cluster.ini of master {self._name} lacks {sections} of this cluster: a majority would be another "
                 "one, and acknowledged changes could be lost. Put back what is missing. A machine that is gone is "
                 "replaced under its name; for fewer masters export the state and import it into new ones "
-                "(docs/operating.md)"
+                "(docs/admin/operating.md)"
             )
         had, wanted = len(self.others) + 1, len(self._listed)
         if wanted // 2 + 1 > had:
@@ -188,6 +188,6 @@ def _way_to_grow(had: int) -> str:
     if had == 1:
         return (
             "a single master cannot take others in. Start it with the old cluster.ini and `dfs admin export`; then "
-            "stop it, move its data_dir away, and `dfs admin import` with the new file (docs/operating.md)"
+            "stop it, move its data_dir away, and `dfs admin import` with the new file (docs/admin/operating.md)"
         )
     return "they would wait for each other. Add two at most, start them, and wait until all are followers"

@@ -4,7 +4,7 @@ Nothing is rewritten in place. A write batch is a MARK, the records of one loop 
 begins a new segment whose HEAD says where the previous one ends, so that a torn tail is cut without touching it.
 All methods but the end of `close` belong to the loop thread; the writer thread talks back through `post`. While the
 disk is quick enough for the owner the loop thread writes a batch itself: to hand it over and to hear of it costs more
-than all the rest (docs/masters.md).
+than all the rest (docs/internals/masters.md).
 A failed write or sync is final: `on_failure` is called once, nothing becomes durable any more, and the owner must stop
 (fsync may not be asked twice).
 """
@@ -26,7 +26,7 @@ import msgspec
 
 from dfs.errors import DfsError, DiskFailed, DiskFull, InternalError, StorageCorrupt
 from dfs.log import get_logger
-from dfs.measures import Times
+from dfs.metrics import Times
 from dfs.raft import records
 from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, NOTED, WAY_OUT, Entry, Kind, LogSums, encode_record
 

@@ -1,7 +1,7 @@
 """Whether this master's word counts: what one with an empty disk must learn before it may vote.
 
 A master that lost its disk has forgotten its votes and the entries that it promised to keep. Two things make its word
-good again (docs/masters.md has the proof):
+good again (docs/internals/masters.md has the proof):
 1. all other masters told it their terms, and at least half of the masters are members: from then on it refuses
    everything of an older term than the highest one heard, so it may take and acknowledge entries;
 2. it holds, on disk, all that a leader of its own term had in its log when asked: then it may vote and stand.
@@ -32,7 +32,7 @@ COMPLAINT_INTERVAL_S = 10.0  # between two warnings of a master that cannot join
 ONLY_COPIES = (
     "the folders of all masters are copies or new, so nobody knows what was acknowledged last. If the original "
     "folders still exist, stop all masters and put them back. Else {longest} has the longest log: stop all masters, "
-    "`dfs admin export --folder` its data_dir, and import that on all of them (docs/operating.md). What was "
+    "`dfs admin export --folder` its data_dir, and import that on all of them (docs/admin/operating.md). What was "
     "acknowledged after that copy was made is lost then"
 )
 

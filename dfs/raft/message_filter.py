@@ -1,6 +1,7 @@
 """What Raft may see: every message from another master passes here before the engine has it.
 
-The letters are those of docs/raft-simulation.md. The engine never sees: messages of an older term (f3, d1), replies
+The letters are those of docs/internals/raft-simulation.md. The engine never sees: messages of an
+older term (f3, d1), replies
 beyond the own log (d1), second votes of a voter (d2), votes while a leader is heard (f1), entries that already match
 (c) or a commit index over a tail that was not compared (k1). And nothing may have an effect on a master that forgot
 what it promised (l, dfs.raft.membership).
@@ -16,7 +17,7 @@ from typing import Any, NoReturn, Protocol
 from msgspec.structs import replace
 
 from dfs.errors import DfsError, InternalError, ProtocolError, StorageCorrupt
-from dfs.level import LEVEL, LEVEL_FIRST
+from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.log import get_logger
 from dfs.raft import wire as w
 from dfs.raft.engine import Engine, EngineStopped
@@ -52,7 +53,7 @@ class MessageFilter:
         self._run, self._begun = membership.round, (engine.journal.term, engine.journal.last_index)
         self._reset_floors: dict[str, int] = dict.fromkeys(transport.peers, 0)  # resets up to here were answered
         self._held: list[tuple[str, w.AppendReply]] = []  # acknowledgements ahead of the own disk
-        self.levels: dict[str, int] = {}  # of the programs of connected masters (dfs.level)
+        self.levels: dict[str, int] = {}  # of the programs of connected masters (dfs.feature_level)
         self.disk_levels: dict[str, int] = {}  # of the states on the disks of those that follow this leader
         self._handlers: dict[type[w.RaftMessage], Callable[[str, Any], None]] = {
             w.Append: self._append,
@@ -206,7 +207,7 @@ class MessageFilter:
         """Stop for good: this master and its leader have committed different histories."""
         why = (
             f"history has parted: leader {peer} {how}. Keep the data_dirs of all masters. This one may hold what the "
-            "others have lost: `dfs admin export --folder` writes it down (docs/operating.md: replace a master)"
+            "others have lost: `dfs admin export --folder` writes it down (docs/admin/operating.md: replace a master)"
         )
         self._engine.fail(StorageCorrupt(why))
 

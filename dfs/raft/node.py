@@ -17,7 +17,7 @@ from typing import Protocol
 
 from dfs import errors
 from dfs.errors import DfsError, NoQuorum, Overloaded
-from dfs.level import LEVEL_FIRST
+from dfs.feature_level import LEVEL_FIRST
 from dfs.log import get_logger
 from dfs.net.auth import ClusterKey
 from dfs.raft.checkpoint import CheckpointFolder
@@ -240,7 +240,7 @@ class RaftNode:
 
     @property
     def disk_level(self) -> int:
-        """The state's level (dfs.level) as far as older programs refuse to start on this master's disk."""
+        """The state's level (dfs.feature_level) as far as older programs refuse to start on this master's disk."""
         return self._machine.level if self.journal.refuses_first_level else LEVEL_FIRST
 
     @property

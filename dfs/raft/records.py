@@ -9,7 +9,8 @@ same. That holds unless a master forgot a term in which it voted or led, or ther
 
 `SegmentNote` tells a journal from a copy of it. A master that goes on from an older copy of its folder has forgotten
 votes and entries that it promised to keep, and nothing that it or the others remember can tell. But a copy of a file
-has another handle (dfs.file_handle). A segment is noted, on disk, before it gets its name, so whatever a crash leaves,
+has another handle (dfs.system.file_handle). A segment is noted, on disk, before it gets its name,
+so whatever a crash leaves,
 a segment without its note was copied here. Those of programs that note nothing are known by their first record; the
 newest one that was noted decides then.
 """
@@ -28,15 +29,15 @@ import msgspec
 
 from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
-from dfs.file_handle import file_handle
+from dfs.system.file_handle import file_handle
 
 MAGIC = b"dRj1"
-FORMAT_FIRST = 1  # of segments that a program of level 1 reads (dfs.level)
+FORMAT_FIRST = 1  # of segments that a program of level 1 reads (dfs.feature_level)
 FORMAT_NEWEST = 2  # the same records; says that the log holds what such a program does not understand
 Entry: TypeAlias = tuple[bytes, int, int]  # command, log index, term; the shape that pysyncobj uses
 
 WAY_OUT = (  # an old copy of the directory would be worse than none: it has forgotten votes and acknowledgements
-    "replace this master as docs/operating.md describes (the others have the data); do not bring back an old copy"
+    "replace this master as docs/admin/operating.md describes (the others have the data); do not bring back an old copy"
 )
 _HEADER = struct.Struct("<4sIIBQQ")
 _CHECKED = struct.Struct("<IBQQ")  # the part of the header under the CRC

@@ -1,6 +1,7 @@
 """What the master asks of a replicated log, and how a log entry changes the state machine.
 
-`ReplicatedLog` is implemented by `dfs.master.raft_state.RaftLog` and, for tests, by `testing.doubles.memory_log`; both
+`ReplicatedLog` is implemented by `dfs.master.raft_state.RaftLog` and, for tests, by
+`tests.support.doubles.memory_log`; both
 pass tests/contract/test_replicated_log.py. A command is applied whole or the master ends: it begins again from its
 checkpoint and its log, which hold all of it.
 """
@@ -15,7 +16,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 import msgspec
 
 from dfs.errors import DfsError, InternalError, StorageCorrupt, VersionMismatch
-from dfs.level import LEVEL
+from dfs.feature_level import LEVEL
 
 
 class StateMachine(Protocol):
@@ -23,7 +24,7 @@ class StateMachine(Protocol):
 
     @property
     def level(self) -> int:
-        """The common level that the commands so far have raised the state to (dfs.level)."""
+        """The common level that the commands so far have raised the state to (dfs.feature_level)."""
 
     def apply_encoded(self, command: bytes) -> Any:
         """Apply one command; return its result for the proposer."""

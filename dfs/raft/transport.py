@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 from dfs.clock import draw
 from dfs.errors import AuthenticationFailed, ProtocolError
-from dfs.level import LEVEL
+from dfs.feature_level import LEVEL
 from dfs.log import get_logger
-from dfs.net.names import NAMES
+from dfs.net.resolver import NAMES
 from dfs.net.sockets import NAME_WAIT_S, bind_error, listening_place, name_error, split_bind_address
 from dfs.raft.journal import Journal
 from dfs.raft.link import Link, LinkSession, pack_name

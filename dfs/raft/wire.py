@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from dfs.errors import ProtocolError
-from dfs.level import LEVEL_FIRST
+from dfs.feature_level import LEVEL_FIRST
 
 
 class RaftMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):

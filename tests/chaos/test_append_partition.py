@@ -11,7 +11,7 @@ from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.client import DfsClient
 from dfs.net.messages import Locate, LocateReply
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from testing.chaos.namespaces import Namespaces, is_permitted
+from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 pytestmark = [
     pytest.mark.timeout(240),

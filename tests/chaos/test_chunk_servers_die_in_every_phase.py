@@ -14,9 +14,9 @@ import pytest
 from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.local.health import describe_missing
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from testing.chaos import deathtraps
-from testing.chaos.appenders import locate
-from testing.chaos.deathtraps import APPEND, COPY, MOMENTS, SEAL, SMALL_WRITE, WRITE, Traps
+from tests.support.chaos import deathtraps
+from tests.support.chaos.appenders import locate
+from tests.support.chaos.deathtraps import APPEND, COPY, MOMENTS, SEAL, SMALL_WRITE, WRITE, Traps
 
 pytestmark = pytest.mark.timeout(300)
 SIZE = 700_000  # bytes of a file of one chunk that is no small one

@@ -1,6 +1,6 @@
 """Does every promise hold when the leader dies in whichever phase of a call: before it is written, after it is done, …?
 
-The phases are those of a run in which nobody dies (testing.chaos.phases): the leader is killed in each of them in
+The phases are those of a run in which nobody dies (tests.support.chaos.phases): the leader is killed in each of them in
 turn, and each time the phase must really have been hit. What a client heard must be true afterwards.
 """
 
@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from dfs.client import DfsClient
-from dfs.client.connections import ChannelPool
-from dfs.client.masters import Masters
+from dfs.client.rpc.connections import ChannelPool
+from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.ids import new_session_id
@@ -23,7 +23,7 @@ from dfs.net.auth import ClusterKey
 from dfs.net.messages import Delete, DeleteReply, Message, Mutation, Rename, Stat, StatReply
 from dfs.net.parts import CallId
 from dfs.testing.cluster import ClusterUnderTest
-from testing.chaos.phases import ANSWERED, CHANGE, RECEIVED, Phases
+from tests.support.chaos.phases import ANSWERED, CHANGE, RECEIVED, Phases
 
 pytestmark = pytest.mark.timeout(300)
 MASTERS = ("m1", "m2", "m3")

@@ -13,8 +13,8 @@ import pytest
 
 from dfs.chaos.report import lines
 from dfs.client import DfsClient
-from dfs.client.connections import ChannelPool
-from dfs.client.masters import Masters
+from dfs.client.rpc.connections import ChannelPool
+from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline
 from dfs.errors import DfsError, NoQuorum
 from dfs.ids import new_session_id
@@ -22,9 +22,9 @@ from dfs.net.auth import ClusterKey
 from dfs.net.messages import MakeDirectory, Stat, StatReply
 from dfs.net.parts import CallId
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from testing.chaos.faults import one_after_another
-from testing.chaos.namespaces import Namespaces, is_permitted
-from testing.chaos.run import run_chaos
+from tests.support.chaos.faults import one_after_another
+from tests.support.chaos.namespaces import Namespaces, is_permitted
+from tests.support.chaos.run import run_chaos
 
 pytestmark = pytest.mark.timeout(300)
 MASTERS, SERVERS = ("m1", "m2", "m3"), ("c1", "c2", "c3", "c4")

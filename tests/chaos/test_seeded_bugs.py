@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from dfs.chaos.report import lines
-from testing.chaos.faults import one_after_another
-from testing.chaos.namespaces import is_permitted
-from testing.chaos.run import run_chaos
-from testing.chaos.sabotage import SAFETIES
+from tests.support.chaos.faults import one_after_another
+from tests.support.chaos.namespaces import is_permitted
+from tests.support.chaos.run import run_chaos
+from tests.support.chaos.sabotage import SAFETIES
 
 pytestmark = pytest.mark.timeout(400)
 

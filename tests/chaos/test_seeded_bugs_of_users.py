@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest
-from testing.chaos.sabotage import launcher
+from tests.support.chaos.sabotage import launcher
 
 pytestmark = pytest.mark.timeout(400)
 BROKEN = 1

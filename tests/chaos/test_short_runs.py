@@ -12,10 +12,10 @@ from dfs.chaos.journal import RemoveFile
 from dfs.chaos.nodes import FILLER
 from dfs.chaos.report import Report, lines
 from dfs.chunk.identity import sync_directory
-from testing.chaos import clocks, small_disks
-from testing.chaos.faults import kinds, one_after_another
-from testing.chaos.namespaces import Namespaces, is_permitted
-from testing.chaos.run import LOAD, run_chaos
+from tests.support.chaos import clocks, small_disks
+from tests.support.chaos.faults import kinds, one_after_another
+from tests.support.chaos.namespaces import Namespaces, is_permitted
+from tests.support.chaos.run import LOAD, run_chaos
 
 pytestmark = pytest.mark.timeout(300)
 LIGHT = replace(LOAD, think_s=0.03)  # what breaks here are daemons, and not by load

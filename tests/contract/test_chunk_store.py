@@ -17,7 +17,7 @@ from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DiskFull, InvalidArgument
 from dfs.ids import ServerId, new_chunk_handle
 from dfs.testing.replicas import content, put
-from testing.doubles.memory_store import MemoryStore
+from tests.support.doubles.memory_store import MemoryStore
 
 CAPACITY = 16 * 1024 * 1024
 WAYS = {"volumes": VOLUME_CHUNK_MAX, "files": 0}  # the largest chunk that shares a file

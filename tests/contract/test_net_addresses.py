@@ -19,7 +19,7 @@ from dfs.net.aio_channel import AioChannel
 from dfs.net.aio_server import AioServer, RequestContext
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import Done, Message, Ping
-from dfs.net.names import NAMES, Place, Places, look_up
+from dfs.net.resolver import NAMES, Place, Places, look_up
 from dfs.net.sockets import LateAddresses, loopback_behind
 from dfs.net.stream import SocketStream
 

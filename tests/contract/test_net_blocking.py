@@ -35,7 +35,7 @@ from dfs.net.blocking import Channel, accept_stream, expect
 from dfs.net.frames import encode_frame
 from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import Done, ErrorReply, Ping, Pong, ReadChunkReply, Stat, WriteData, encode
-from dfs.net.names import Place
+from dfs.net.resolver import Place
 from dfs.net.sockets import places_of
 from dfs.net.stream import READ_AHEAD_SIZE, SocketStream
 

@@ -15,12 +15,12 @@ from typing import Protocol
 import pytest
 
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown, StorageCorrupt
-from dfs.level import LEVEL_FIRST
+from dfs.feature_level import LEVEL_FIRST
 from dfs.local.ports import free_ports
 from dfs.master.raft_state import RaftLog
 from dfs.net.auth import ClusterKey
 from dfs.raft.replicated_log import ReplicatedLog
-from testing.doubles.memory_log import MemoryGroup
+from tests.support.doubles.memory_log import MemoryGroup
 
 NAMES = ("m1", "m2", "m3")
 PATIENCE_S = 40.0  # how long a condition may take to come true on a busy machine

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from dfs.cli.cluster.local import give_root
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.cli.up_down import give_root
 from dfs.client import DfsClient
 from dfs.net.parts import NewAttributes
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 Run = Callable[..., str]
 

@@ -16,7 +16,7 @@ from dfs.errors import AlreadyExists, Conflict, InvalidArgument, LinkLoop, NoAtt
 from dfs.net.blocking import Channel
 from dfs.net.messages import Locate
 from dfs.net.parts import NewAttributes
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 
 @pytest.fixture(scope="module")

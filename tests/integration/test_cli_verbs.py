@@ -17,10 +17,10 @@ import pytest
 
 from dfs.checksum import crc32c
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from tests.museum.commands import Commands
+from tests.compat.commands import Commands
 
 pytestmark = pytest.mark.timeout(240)
-DOCUMENT = Path(__file__).parents[2] / "docs" / "cli.md"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "reference" / "cli.md"
 _CODE = re.compile(r"`(\w+)`")
 CHUNK = 256 << 10
 FAILED, USAGE, NOT_FOUND, UNREACHABLE, REFUSED, CONFIG = 1, 2, 3, 4, 5, 6
@@ -341,7 +341,8 @@ def test_status_config_and_help_tell_what_they_should(shell: Shell, tmp_path: Pa
 
 
 def documented_keys(verb: str) -> set[str]:
-    """Return the words in code style that the section 'JSON' of docs/cli.md has for a verb; of paths by default."""
+    """Return the words in code style that the section 'JSON' of docs/reference/cli.md has for a
+    verb; of paths by default."""
     section = re.search(r"^## JSON$(.+?)^## ", DOCUMENT.read_text("utf-8"), re.MULTILINE | re.DOTALL)
     assert section is not None
     paths, _, verbs = section.group(1).partition("| verb |")

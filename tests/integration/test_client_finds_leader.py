@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from dfs.client import masters as discovery
-from dfs.client.connections import ChannelPool
-from dfs.client.masters import Calls, Masters
+from dfs.client.rpc import masters as discovery
+from dfs.client.rpc.connections import ChannelPool
+from dfs.client.rpc.masters import Calls, Masters
 from dfs.clock import Deadline
 from dfs.errors import (
     AlreadyExists,
@@ -381,7 +381,7 @@ def test_an_unanswered_change_is_not_sent_again_when_its_session_may_be_forgotte
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = [0.0]
-    monkeypatch.setattr("dfs.client.masters.boot_s", lambda: now_s[0])
+    monkeypatch.setattr("dfs.client.rpc.masters.boot_s", lambda: now_s[0])
 
     def sleeps(_: Message) -> Message:
         now_s[0] += 2 * 3600.0  # the client's computer sleeps before the reply arrives

@@ -10,7 +10,7 @@ import pytest
 
 from dfs.client.inspection import Finding
 from dfs.errors import NotFound
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 
 def test_every_replica_is_verified_where_it_lies(tmp_path: Path) -> None:

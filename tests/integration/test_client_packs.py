@@ -12,10 +12,10 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.client import packs as packs_module
-from dfs.client.chunk_reads import ReplicaReader
 from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
+from dfs.client.read.chunks import ReplicaReader
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
-from dfs.client.upload import Upload
+from dfs.client.write.upload import Upload
 from dfs.errors import (
     AlreadyExists,
     Conflict,
@@ -28,7 +28,7 @@ from dfs.errors import (
 )
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 8 * 1024 * 1024
 

@@ -13,7 +13,10 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, crc32c
-from dfs.client import DfsClient, ReadRules, chunk_reads, chunk_writes, upload
+from dfs.client import DfsClient, ReadRules
+from dfs.client.read import chunks as chunk_reads
+from dfs.client.write import chunks as chunk_writes
+from dfs.client.write import upload
 from dfs.errors import (
     AlreadyExists,
     ChainBroken,
@@ -31,7 +34,7 @@ from dfs.net.messages import Locate, LocateReply, Message, encode
 from dfs.net.parts import FileStatus
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import put
-from testing.in_process.cluster import MemoryChunkServer, MemoryCluster
+from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
 CHUNK = 256 * 1024
 SIZES = [0, 1, BLOCK_SIZE, CHUNK - 1, CHUNK, CHUNK + 1, 5 * CHUNK + 12_345]

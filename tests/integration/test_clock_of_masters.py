@@ -10,7 +10,7 @@ import pytest
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import Conflict
 from dfs.master import cluster_clock
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 
 class SetClock:

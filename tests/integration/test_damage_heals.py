@@ -18,7 +18,7 @@ from dfs.client import DfsClient
 from dfs.ids import id_text
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import StoredReplica
-from testing.chaos.appenders import locate
+from tests.support.chaos.appenders import locate
 
 pytestmark = pytest.mark.timeout(180)
 WAIT_S = 90.0

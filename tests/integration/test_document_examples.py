@@ -20,10 +20,12 @@ def examples(document: str) -> list[str]:
 
 
 def test_every_example_works_as_pasted_and_does_so_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    found = {document: examples(document) for document in ("README.md", "docs/library.md", "docs/fsspec.md")}
+    found = {
+        document: examples(document) for document in ("README.md", "docs/reference/library.md", "docs/guide/fsspec.md")
+    }
     assert len(found["README.md"]) >= 1
-    assert len(found["docs/library.md"]) >= 5
-    assert len(found["docs/fsspec.md"]) >= 7
+    assert len(found["docs/reference/library.md"]) >= 5
+    assert len(found["docs/guide/fsspec.md"]) >= 7
     with ClusterUnderTest(tmp_path) as cluster:
         monkeypatch.chdir(cluster.folder)
         Path("photo.jpg").write_bytes(bytes(range(256)) * 100)  # what the reader has

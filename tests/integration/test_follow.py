@@ -15,7 +15,7 @@ from dfs.chaos.records import Acknowledged, check_exactly_once, make_record, par
 from dfs.cli.exit_codes import EXIT_INTERRUPTED
 from dfs.errors import DfsError
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from testing.chaos.appenders import PATH, locate, read_journal
+from tests.support.chaos.appenders import PATH, locate, read_journal
 
 pytestmark = pytest.mark.timeout(240)
 CHUNK_SIZE = 256 * 1024  # bytes: the records below fill several
@@ -52,7 +52,7 @@ def test_a_follower_prints_all_across_roll_overs_and_the_death_of_the_tails_owne
     with cluster.client() as client:
         client.append_record(PATH, first)
     follower = begin(cluster, printed, "dfs", "tail", "-f", "-c", "+1", PATH)
-    words = ["testing.chaos.appenders", "--appender", "1", "--config", str(cluster.config_path)]
+    words = ["tests.support.chaos.appenders", "--appender", "1", "--config", str(cluster.config_path)]
     words += ["--journal", str(journal), "--records", str(RECORDS), "--seed", "7", "--size-max", str(SIZE_MAX)]
     appender: subprocess.Popen[bytes] | None = None
     try:

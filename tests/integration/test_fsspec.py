@@ -22,7 +22,7 @@ from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
 from dfs.fsspec.file_system import _Plan
 from dfs.fsspec.files import WrittenFile
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 
 @pytest.fixture(scope="module")

@@ -11,8 +11,8 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.errors import ChunkCorrupt, InvalidArgument
+from dfs.feature_level import LEVEL_FIRST
 from dfs.ids import ServerId
-from dfs.level import LEVEL_FIRST
 from dfs.master import chunk_locator, inline
 from dfs.master.inline import InlineChunks, InlineDuty
 from dfs.master.reports import Reports
@@ -20,7 +20,7 @@ from dfs.master.state import inline as table
 from dfs.master.state.commands import ReplicaChange
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 SMALL, LARGE = b"small" * 100, bytes(range(256)) * 40
 

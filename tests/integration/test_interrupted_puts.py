@@ -14,7 +14,7 @@ from dfs.errors import Conflict
 from dfs.ids import ChunkHandle
 from dfs.master.state.commands import GiveUpWrites
 from dfs.master.state.machine import MasterState
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 256 * 1024
 DATA = os.urandom(5 * CHUNK + 12_345)

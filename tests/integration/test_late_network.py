@@ -1,4 +1,5 @@
-"""Does a cluster on four machines, set up as docs/deploying.md says, come up by itself when the network comes last?"""
+"""Does a cluster on four machines, set up as docs/admin/deploying.md says, come up by itself when
+the network comes last?"""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from dfs.config import parse_config
 from dfs.local.cluster import LocalCluster
 from dfs.net.auth import make_secret
 from dfs.testing.cluster import wait_until
-from testing.chaos.namespaces import Namespaces, is_permitted
+from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 MACHINES = ("1", "2", "3", "4")
 WAIT_S = 100.0
@@ -32,8 +33,8 @@ def network() -> Iterator[Namespaces]:
 
 @pytest.fixture
 def cluster(network: Namespaces, tmp_path: Path) -> Iterator[LocalCluster]:
-    """The cluster of docs/deploying.md, each node in the network of its machine."""
-    readme = (Path(__file__).parents[2] / "docs" / "deploying.md").read_text(encoding="utf-8")
+    """The cluster of docs/admin/deploying.md, each node in the network of its machine."""
+    readme = (Path(__file__).parents[2] / "docs" / "admin" / "deploying.md").read_text(encoding="utf-8")
     found = re.search(r"```ini\n(.*?)```", readme, re.DOTALL)
     assert found is not None
     text = re.sub(r"(?m)^ +", "", found[1]).replace("/etc/dfs", str(tmp_path)).replace("/var/lib/dfs", str(tmp_path))

@@ -26,7 +26,7 @@ from dfs.errors import (
     NotFound,
     Unsupported,
 )
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 
 @pytest.fixture(scope="module")
@@ -244,8 +244,8 @@ def test_many_files_are_read_in_pages_and_from_masters_of_earlier_releases(
     client.put_many(files, parents=True)
     with monkeypatch.context() as patch:
         patch.setattr("dfs.master.chunk_locator.LOCATE_MANY_EXTENTS_MAX", 3)
-        patch.setattr("dfs.client.many_reads.HELD_SIZE_MAX", 10)
-        patch.setattr("dfs.client.many_reads.PATHS_SIZE_MAX", 50)
+        patch.setattr("dfs.client.read.batch.HELD_SIZE_MAX", 10)
+        patch.setattr("dfs.client.read.batch.PATHS_SIZE_MAX", 50)
         assert client.get_many(files) == files
 
     def refuse(*_: object) -> None:

@@ -17,8 +17,10 @@ from typing import NoReturn
 import pytest
 
 from dfs.checksum import BLOCK_SIZE
-from dfs.client import DfsClient, ReadRules, chunk_reads, local_reads
-from dfs.client.local_reads import SharedFd
+from dfs.client import DfsClient, ReadRules
+from dfs.client.read import chunks as chunk_reads
+from dfs.client.read import local_replicas as local_reads
+from dfs.client.read.local_replicas import SharedFd
 from dfs.clock import Deadline
 from dfs.errors import (
     AuthenticationFailed,
@@ -38,8 +40,8 @@ from dfs.net.local import LocalChannel, LocalListener
 from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply, Ping, Pong, ReadRanges, ReadRangesReply
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import flip, path_of, put
-from testing.in_process.chunk_server import KEY, LoopbackChunkServer, info, soon, token
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, soon, token
+from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 512 * 1024
 LOCAL = ReadRules(local=True, hedged=False)
@@ -160,7 +162,7 @@ def test_what_is_not_in_memory_is_asked_of_the_server(
 
     with cluster.client(reads=LOCAL) as client:
         data = stored(client, "/file", CHUNK)
-        monkeypatch.setattr("dfs.client.local_reads.os.preadv", half_in_memory)
+        monkeypatch.setattr("dfs.client.read.local_replicas.os.preadv", half_in_memory)
         assert content(client, "/file") == data
         with client.open("/file") as file:
             assert file.read_at(100, 100) == data[100:200]
@@ -417,8 +419,8 @@ def test_without_second_requests_a_slow_replica_is_left_at_the_stall_limit(
 def test_a_cluster_that_is_slow_as_a_whole_is_not_asked_twice_for_everything(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.client.chunk_reads.PATIENCE_FIRST_S", 0.01)
-    monkeypatch.setattr("dfs.client.chunk_reads.PATIENCE_MIN_S", 0.0)
+    monkeypatch.setattr("dfs.client.read.chunks.PATIENCE_FIRST_S", 0.01)
+    monkeypatch.setattr("dfs.client.read.chunks.PATIENCE_MIN_S", 0.0)
 
     def slow(channel: Channel) -> bool:
         channel.receive = _delayed(channel.receive)  # type: ignore[method-assign,assignment]
@@ -441,7 +443,7 @@ def test_a_slow_replica_is_read_when_those_that_answered_first_have_none(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever was only overtaken has not failed, and no master is there to tell of other replicas."""
-    monkeypatch.setattr("dfs.client.chunk_reads.PATIENCE_FIRST_S", 0.01)
+    monkeypatch.setattr("dfs.client.read.chunks.PATIENCE_FIRST_S", 0.01)
     with cluster.client() as writer:
         data = stored(writer, "/file", CHUNK)
     slow: list[int] = []

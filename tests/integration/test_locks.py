@@ -14,12 +14,12 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient, locks
-from dfs.client.upload import NO_CALL
+from dfs.client.write.upload import NO_CALL
 from dfs.errors import Conflict, DeadlineExceeded
 from dfs.master.state.commands import ExpireLocks
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, CallId, FileLock
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 
 @pytest.fixture(scope="module")

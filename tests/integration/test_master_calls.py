@@ -12,10 +12,10 @@ from click.testing import CliRunner
 
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.client.masters import Masters
+from dfs.client.rpc.masters import Masters
 from dfs.errors import QuotaExceeded
 from dfs.net.messages import Message
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 MIB = 1024 * 1024
 LARGE_FILES = 3  # in the local directory `tree`, beside ten small ones

@@ -8,7 +8,7 @@ import pytest
 
 from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed, NotFound, NotLeader, ProtocolError
-from dfs.level import LEVEL
+from dfs.feature_level import LEVEL
 from dfs.master.state.commands import RaiseLevel
 from dfs.net.aio_channel import AioChannel
 from dfs.net.aio_server import AioServer
@@ -24,7 +24,7 @@ from dfs.net.messages import (
     Stat,
     StatReply,
 )
-from testing.in_process.masters import MasterTrio
+from tests.support.in_process.masters import MasterTrio
 
 
 class Ports:

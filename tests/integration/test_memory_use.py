@@ -12,12 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from dfs.client import ReadRules, local_reads
+from dfs.client import ReadRules
+from dfs.client.read import local_replicas as local_reads
 from dfs.config import MIB
 from dfs.testing.cluster import ClusterUnderTest
-from testing.memory_use import peak_size
+from tests.support.memory_use import peak_size
 
-PROGRAM = (sys.executable, "-P", "-m", "testing.memory_use")
+PROGRAM = (sys.executable, "-P", "-m", "tests.support.memory_use")
 SMALL, LARGE = 32, 192  # MiB of the two files
 GROWTH_MAX = 48 * MIB  # what the larger one may need more: allocators differ from run to run; it is 160 MiB larger
 CLIENT_MAX = 96 * MIB  # of a transfer over an idle client

@@ -18,8 +18,8 @@ import pytest
 
 from dfs.mount.device import mounts
 from dfs.testing.cluster import wait_until
-from testing.in_process.cluster import MemoryCluster
-from testing.in_process.folders import TIMEOUT_S, Folders, mounted_folders, why_not
+from tests.support.in_process.cluster import MemoryCluster
+from tests.support.in_process.folders import TIMEOUT_S, Folders, mounted_folders, why_not
 
 CALL_TIMEOUT_S = 3  # of the mount whose masters stand still
 

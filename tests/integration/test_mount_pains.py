@@ -14,8 +14,8 @@ from collections.abc import Iterator
 import pytest
 
 from dfs.config import DEFAULT_CONFIG
-from testing.in_process.folders import TIMEOUT_S, Folders, mounted_folders
-from testing.memory_use import peak_size
+from tests.support.in_process.folders import TIMEOUT_S, Folders, mounted_folders
+from tests.support.memory_use import peak_size
 
 CALL_TIMEOUT_S = 3  # of the mount whose chunk servers are gone
 MEMORY_MIB = 2  # that may wait to be stored in one mount

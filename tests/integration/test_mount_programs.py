@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from testing.in_process.folders import TIMEOUT_S, Folders, mounted_folders
+from tests.support.in_process.folders import TIMEOUT_S, Folders, mounted_folders
 
 IS_LONG = os.environ.get("MOUNT") == "all"
 LONG_S = 3600.0
@@ -103,7 +103,7 @@ def test_a_program_works_in_a_mounted_folder(folders: Folders, name: str) -> Non
 
 
 def test_random_operations_find_every_byte_where_it_was_put(folders: Folders) -> None:
-    program = Path(__file__).parents[2] / "testing" / "random_file_operations.py"
+    program = Path(__file__).parents[1] / "support" / "random_file_operations.py"
     count = "2000" if IS_LONG else "200"  # each commit costs this process a descriptor
     commands = [
         [sys.executable, str(program), str(place), count, str(seed)]

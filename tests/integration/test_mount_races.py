@@ -18,8 +18,8 @@ from dfs.mount.content import Memory
 from dfs.mount.device import STORED
 from dfs.mount.moved import MovedFiles
 from dfs.testing.cluster import wait_until
-from testing.in_process.cluster import MemoryCluster
 from tests.integration.test_mount_requests import HEADER, Machine, cluster, here, names, there
+from tests.support.in_process.cluster import MemoryCluster
 
 __all__ = ["cluster", "here", "there"]  # fixtures
 

@@ -31,7 +31,7 @@ from dfs.mount.notes import Notes
 from dfs.mount.open_files import has_descriptor
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
 CHUNK = 256 * 1024

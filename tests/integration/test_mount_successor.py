@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from dfs import acl, errors
-from dfs.client.masters import Masters
+from dfs.client.rpc.masters import Masters
 from dfs.mount import protocol as k
 from dfs.mount.cluster import MountClient
 from dfs.mount.folder import Folder
@@ -27,7 +27,7 @@ from dfs.mount.records import Records, make_memory
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
 

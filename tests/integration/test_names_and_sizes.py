@@ -12,7 +12,7 @@ import pytest
 
 from dfs.paths import NAME_SIZE_MAX, PATH_SIZE_MAX
 from dfs.testing.cluster import ClusterUnderTest
-from tests.museum.commands import Commands
+from tests.compat.commands import Commands
 
 pytestmark = pytest.mark.timeout(240)
 CHUNK = 1 << 20

@@ -20,7 +20,7 @@ from click.testing import CliRunner
 from dfs.cli import exit_codes
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.cli.verbs import HIDDEN, VERBS
+from dfs.cli.registry import HIDDEN, VERBS
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(400)

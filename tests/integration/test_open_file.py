@@ -14,17 +14,19 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE
-from dfs.client import DfsClient, ReadRules, local_reads, open_file, plan, readahead
-from dfs.client.chunk_reads import ReplicaReader
-from dfs.client.local_reads import LocalReplica
+from dfs.client import DfsClient, ReadRules, open_file, plan
 from dfs.client.plan import Located
-from dfs.client.read_requests import Asked
+from dfs.client.read import local_replicas as local_reads
+from dfs.client.read import readahead
+from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.local_replicas import LocalReplica
+from dfs.client.read.requests import Asked
 from dfs.clock import Deadline
 from dfs.errors import ChunkNotFound, Conflict, ConnectionFailed, DeadlineExceeded, InvalidArgument, IsADirectory
 from dfs.net import blocking
 from dfs.net.blocking import Channel
 from dfs.net.messages import Locate, Message, encode
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 512 * 1024  # larger than what shares a file with others
 SIZE = 5 * CHUNK + 300_001

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from dfs.client import DfsClient, writer
-from dfs.client.allocation import Allocator
 from dfs.client.parallel import Cancellation, CancelledTransfer
-from dfs.client.upload import Part, Upload
+from dfs.client.write.allocation import Allocator
+from dfs.client.write.upload import Part, Upload
 from dfs.config import MIB
 from dfs.errors import (
     AlreadyExists,
@@ -34,7 +34,7 @@ from dfs.errors import (
 )
 from dfs.master.upgrade import UpgradeCoordinator
 from dfs.testing.cluster import wait_until
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = MIB + 512 * 1024  # its last piece is half a one
 SIZES = [0, 1, writer.HEAD_SIZE, writer.HEAD_SIZE + 1, CHUNK, CHUNK + 1, 4 * CHUNK - 5]

@@ -12,7 +12,7 @@ import pytest
 from dfs.errors import DfsError, NoQuorum, StorageCorrupt
 from dfs.raft import engine
 from dfs.raft.journal import Journal
-from testing.raft.group import RaftGroup, run_group, wait_until
+from tests.support.raft.group import RaftGroup, run_group, wait_until
 
 QUIET_S = 2.5 * RaftGroup.ELECTION_TIMEOUT_S[1]  # an election that can happen does
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dfs.level import LEVEL
+from dfs.feature_level import LEVEL
 from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
-from testing.raft.group import CommandList, RaftGroup, run_group, wait_until
+from tests.support.raft.group import CommandList, RaftGroup, run_group, wait_until
 
 
 class Raised(CommandList):

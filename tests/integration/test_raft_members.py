@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import ConfigError
-from testing.raft.group import RaftGroup, run_group, wait_until
+from tests.support.raft.group import RaftGroup, run_group, wait_until
 
 QUIET_S = 2.5 * RaftGroup.ELECTION_TIMEOUT_S[1]  # an election that can happen does
 

@@ -32,7 +32,7 @@ from dfs.master.raft_state import COMMAND_SIZE_MAX
 from dfs.net.auth import ClusterKey
 from dfs.raft import engine
 from dfs.raft.wire import ReadRound
-from testing.raft.group import CommandList, RaftGroup, run_group, wait_until
+from tests.support.raft.group import CommandList, RaftGroup, run_group, wait_until
 
 OTHER_KEY = ClusterKey.from_secret(b"another secret with enough bytes", "test")
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.local.ports import free_ports
-from testing.doubles.synced_disk import lose_power
+from tests.support.doubles.synced_disk import lose_power
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = ROOT / "bench" / "raft_process.py"
@@ -26,7 +26,7 @@ MIRRORED = """
 import runpy, sys
 from pathlib import Path
 from dfs.raft import checkpoint, journal, membership, node
-from testing.doubles.synced_disk import install
+from tests.support.doubles.synced_disk import install
 mirror, program = sys.argv[1:3]
 del sys.argv[:2]
 node.CHECKPOINT_ENTRIES = 100  # some in each round

@@ -9,7 +9,7 @@ import pytest
 from dfs.errors import OutcomeUnknown
 from dfs.raft.engine import BACKLOG_HIGH
 from dfs.raft.journal import Journal
-from testing.raft.group import RaftGroup, run_group, wait_until
+from tests.support.raft.group import RaftGroup, run_group, wait_until
 
 
 def test_a_master_alone_writes_its_checkpoint_though_its_disk_is_always_at_work(

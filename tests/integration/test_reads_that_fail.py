@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from dfs.client.connections import ChannelPool
-from dfs.client.masters import Masters
+from dfs.client.rpc.connections import ChannelPool
+from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import Stat, StatReply
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 
 def test_a_read_whose_time_is_over_blames_no_master(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """Is each acknowledged record in the file exactly once, in order and whole, for every reader, whatever else happens?
 
-Longer runs by hand: testing.chaos.appenders. Rare interleavings: tests/sim/test_tail_seeds.py.
+Longer runs by hand: tests.support.chaos.appenders. Rare interleavings: tests/sim/test_tail_seeds.py.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from dfs.net.messages import Message, OpenTail, OpenTailReply
 from dfs.net.parts import NewAttributes, ReplicaReport
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import put
-from testing.chaos.appenders import AppendChaos, ChaosPlan
-from testing.in_process.cluster import MemoryChunkServer, MemoryCluster
+from tests.support.chaos.appenders import AppendChaos, ChaosPlan
+from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
 pytestmark = pytest.mark.timeout(240)
 CHUNK_SIZE = 128 * 1024

@@ -19,14 +19,14 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.checksum import block_checksums, covering, crc32c, edges_of
-from dfs.client import chunk_reads
-from dfs.client.chunk_reads import ReplicaReader
-from dfs.client.connections import ChannelPool
-from dfs.client.local_reads import LocalReplicas
-from dfs.client.masters import Calls, Masters
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import Located, Relocate, ServerHealth
-from dfs.client.read_requests import ChunkRead, RangeReading, Slice
+from dfs.client.read import chunks as chunk_reads
+from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.local_replicas import LocalReplicas
+from dfs.client.read.requests import ChunkRead, RangeReading, Slice
+from dfs.client.rpc.connections import ChannelPool
+from dfs.client.rpc.masters import Calls, Masters
 from dfs.clock import Deadline
 from dfs.errors import (
     AlreadyExists,
@@ -46,7 +46,7 @@ from dfs.net.frames import encode_frame
 from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.parts import LocatedExtent
 from dfs.testing.replicas import flip, path_of, put
-from testing.in_process.chunk_server import KEY, LoopbackChunkServer, info, loopback_servers, soon, token
+from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, loopback_servers, soon, token
 
 Answer = Callable[[Channel, Received], None]  # says something, or closes the connection
 PONG = m.Pong("m", "master", "1")

@@ -23,15 +23,15 @@ import pytest
 
 import dfs.client
 from dfs.client import DfsClient, packs
-from dfs.client.chunk_reads import ReplicaReader
 from dfs.client.inspection import Finding
-from dfs.client.upload import Upload
+from dfs.client.read.chunks import ReplicaReader
+from dfs.client.write.upload import Upload
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
 from dfs.net.blocking import Channel
-from testing.in_process.cluster import MemoryChunkServer, MemoryCluster
+from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
 TIMEOUT_S = 0.5
 ENDLESS_S = 86_400.0
@@ -77,7 +77,7 @@ def open_door(server: MemoryChunkServer) -> None:
 @contextmanager
 def endless_patience() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        for found in pkgutil.iter_modules(dfs.client.__path__, "dfs.client."):
+        for found in pkgutil.walk_packages(dfs.client.__path__, "dfs.client."):
             module = import_module(found.name)
             for name in dir(module):
                 if name.endswith(("_TIMEOUT_S", "_STALL_S")):

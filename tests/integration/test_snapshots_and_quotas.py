@@ -28,7 +28,7 @@ from dfs.errors import (
 )
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import FileStatus
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 256 * 1024
 Run = Callable[..., Result]

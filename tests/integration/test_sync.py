@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from dfs.cli.context import Cli
-from dfs.cli.sync import FEW, Direction, Fetching, Storing
-from dfs.cli.transfer import run_transfer
+from dfs.cli.transfer.runner import run_transfer
+from dfs.cli.transfer.sync import FEW, Direction, Fetching, Storing
 from dfs.client import DfsClient
 from dfs.errors import Conflict
 from dfs.sync.large_files import fetch_large, store_large, time_ms
 from dfs.sync.plan import Act, Entry, Step, Type, Wanted
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 256 * 1024
 PART = 2 * CHUNK

@@ -11,7 +11,7 @@ import pytest
 
 from dfs.checksum import crc32c
 from dfs.client import DfsClient
-from testing.in_process.cluster import MemoryCluster
+from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 128 * 1024
 SMALL, LARGE = os.urandom(500), os.urandom(2 * CHUNK + 777)

@@ -2,7 +2,8 @@
 
 Every acknowledged byte is readable, nothing in between is visible, no chunk stays that nobody holds, and what is
 counted is exact: before the garbage is collected and after it. The steps are counted; a new operation is covered by a
-line in testing/crash_points/operations.py. `CRASH_POINTS=all` interrupts at every step in every way, and looks after
+line in tests/support/crash_points/operations.py. `CRASH_POINTS=all` interrupts at every step in
+every way, and looks after
 each; without it the client dies before every step and loses every answer, and the other faults strike at every third
 step. (A client that dies after a step leaves what one leaves that dies before the next.)
 """
@@ -19,8 +20,8 @@ from dfs.chunk.heartbeat import DeletionOrders
 from dfs.errors import DfsError
 from dfs.master.state.sessions import SessionTable
 from dfs.master.state.tails import TailTable
-from testing.crash_points.operations import OPERATIONS
-from testing.crash_points.world import CrashPoints, CrashWorld, Fault
+from tests.support.crash_points.operations import OPERATIONS
+from tests.support.crash_points.world import CrashPoints, CrashWorld, Fault
 
 pytestmark = pytest.mark.timeout(240)
 IS_WHOLE = os.environ.get("CRASH_POINTS") == "all"

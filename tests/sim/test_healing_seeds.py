@@ -1,6 +1,7 @@
 """Is every chunk brought to its number of copies, and no last one deleted, whatever a seed does to servers and leaders?
 
-Each mutation below takes one rule of docs/healing.md away; a simulation that cannot find that out would prove nothing.
+Each mutation below takes one rule of docs/internals/healing.md away; a simulation that cannot find
+that out would prove nothing.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import TypeAlias
 import pytest
 
 from dfs.master.reports import Reports
-from testing.in_process.healing_world import run_seed
+from tests.support.in_process.healing_world import run_seed
 
 Mutation: TypeAlias = Callable[[pytest.MonkeyPatch], None]
 SEEDS = 8

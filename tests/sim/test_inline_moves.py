@@ -23,7 +23,7 @@ from dfs.master.duties import ReportsDuty
 from dfs.master.inline import InlineChunks, InlineDuty
 from dfs.net.aio_channel import AioChannel
 from dfs.net.parts import ReplicaReport
-from testing.crash_points.world import CrashWorld
+from tests.support.crash_points.world import CrashWorld
 
 pytestmark = pytest.mark.timeout(240)
 FILES = {"a": b"one" * 100, "b": b"two", "c": b"three" * 700}

@@ -14,9 +14,9 @@ import pytest
 
 from dfs.errors import NoQuorum
 from dfs.mount import protocol as k
-from testing.in_process.cluster import MemoryCluster
 from tests.integration.test_mount_requests import Machine
 from tests.integration.test_mount_successor import begin
+from tests.support.in_process.cluster import MemoryCluster
 
 STEPS = 100
 CHANGES = (

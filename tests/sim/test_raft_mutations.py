@@ -1,8 +1,9 @@
 """Would the simulation notice if the masters lacked one of their safeties?
 
-`KILLERS` is the table: mutation (testing/raft/mutations.py says what it takes away, and which fault of pysyncobj's
+`KILLERS` is the table: mutation (tests/support/raft/mutations.py says what it takes away, and
+which fault of pysyncobj's
 study comes back) and a seed that finds it out. A change of the masters' timing or of the plans moves such seeds: then
-the search goes on from seed 0, and a new seed belongs into the table (`python -m testing.raft --mutation all`).
+the search goes on from seed 0, and a new seed belongs into the table (`python -m tests.support.raft --mutation all`).
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from functools import cache
 
 import pytest
 
-from testing.raft import __main__ as simulate
-from testing.raft.mutations import MUTATIONS, run_mutated
-from testing.raft.simulation import run
+from tests.support.raft import __main__ as simulate
+from tests.support.raft.mutations import MUTATIONS, run_mutated
+from tests.support.raft.simulation import run
 
 SEARCHED = 2000  # seeds that must suffice to find any mutation out
 KILLERS = {

@@ -1,6 +1,6 @@
 """Do simulated masters keep every rule of Raft and every acknowledged change, whatever a seed does to them?
 
-The real Raft code and the real state machine on virtual machines, disks and network (testing/raft/world.py says
+The real Raft code and the real state machine on virtual machines, disks and network (tests/support/raft/world.py says
 what is real). test_raft_mutations.py asks whether these seeds would notice if they did not.
 """
 
@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from testing.raft.plan import Plan
-from testing.raft.simulation import run
+from tests.support.raft.plan import Plan
+from tests.support.raft.simulation import run
 
 SEEDS = range(10)  # test_raft_mutations.py runs 20 others, and `make sim` any number
 REPLAYED = 6

@@ -2,7 +2,7 @@
 
 The real tails, seals and state; the world around them loses calls and replies, crashes servers in the middle of writes,
 cuts them off, lets two masters seal at once, and does all that between any two steps of a call. Each mutation below
-takes one rule of docs/record-append.md away; a simulation that cannot find that out would prove nothing.
+takes one rule of docs/internals/record-append.md away; a simulation that cannot find that out would prove nothing.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dfs.chunk.tails.open_tail import OpenTail
 from dfs.errors import DfsError
 from dfs.master.state import tails as memory
 from dfs.net.messages import ReplicateRecords
-from testing.in_process.record_append import run_seed as run
+from tests.support.in_process.record_append import run_seed as run
 
 Mutation: TypeAlias = Callable[[pytest.MonkeyPatch], None]
 SEEDS = 20

@@ -24,7 +24,7 @@ from dfs.errors import ConfigError, NotFound
 from dfs.ids import ChunkHandle, new_server_id
 from dfs.log import get_logger, unexpected
 from dfs.master.metrics import MasterMetrics, healing_families
-from dfs.measures import BOUNDS_S, LABELS_MAX, OTHER, Times, TimesByLabel, Totals
+from dfs.metrics import BOUNDS_S, LABELS_MAX, OTHER, Times, TimesByLabel, Totals
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import Heartbeat, Stat
 from dfs.net.metrics_port import (
@@ -36,8 +36,8 @@ from dfs.net.metrics_port import (
 )
 from dfs.net.parts import DiskReport, HealingStatus, ScrubStatus
 from dfs.testing.cluster import wait_until
-from testing.doubles.memory_store import MemoryStore
-from testing.in_process.masters import MIB, MasterTrio, PretendServer
+from tests.support.doubles.memory_store import MemoryStore
+from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
 
 ROOT = Path(__file__).parent.parent.parent
 Samples = dict[str, float]
@@ -278,7 +278,7 @@ OF_THE_LOG = {  # an in-memory log has none
 
 
 def test_every_metric_is_documented_and_every_documented_one_exists() -> None:
-    text = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
     documented = set(re.findall(r"^\| `(dfs_\w+?)(?:_total)?`", text, re.MULTILINE))
     assert documented == all_names() | OF_THE_LOG
 

@@ -1,7 +1,8 @@
 """The file of a tail: rounds of records, written where a sealed replica has them, and read back after a power cut.
 
 The bytes of the records stand from the beginning of the file on, as in a sealed replica; so to seal a tail is to cut
-the file (docs/record-append.md). The journal of the rounds begins at JOURNAL_START, behind a hole; one sync covers
+the file (docs/internals/record-append.md). The journal of the rounds begins at JOURNAL_START,
+behind a hole; one sync covers
 both. It is frames: 16 bytes of the chunk handle, size of the head, 0, a CRC32C of sizes and head, the head (msgpack).
 The first head is a `TailStart`, each further one a `Round`. In format 1, which is still read, the journal was all of
 the file, and the data of a round followed its head.
@@ -31,9 +32,9 @@ from dfs.chunk.layout import CHUNK_SIZE_MAX, TAIL_SIZE_MAX
 from dfs.chunk.tails.order import Ledger
 from dfs.chunk.writeback import start_writeback, write_anew
 from dfs.errors import ChunkCorrupt, DfsError, TailClosed, VersionMismatch
-from dfs.file_handle import write_at
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.parts import AppenderState, RecordGroup
+from dfs.system.file_handle import write_at
 
 FORMAT_VERSION = 2
 JOURNAL_START = CHUNK_SIZE_MAX + -(-TAIL_SIZE_MAX // BLOCK_SIZE) * BLOCK_SIZE  # behind the largest sealed replica

@@ -1,4 +1,5 @@
-"""One open tail at work: rounds of the head, rounds that come down the chain, and the fence (docs/record-append.md).
+"""One open tail at work: rounds of the head, rounds that come down the chain, and the fence
+(docs/internals/record-append.md).
 
 Nothing is acknowledged after a fence. Every failure ends the tail for ever: no step here is tried again.
 """

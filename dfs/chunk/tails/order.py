@@ -1,4 +1,5 @@
-"""The order of a tail: who may append what next, where it stands, and what was there already (docs/record-append.md).
+"""The order of a tail: who may append what next, where it stands, and what was there already
+(docs/internals/record-append.md).
 
 Pure: the same groups give the same table on every server and after every restart.
 """

@@ -1,7 +1,7 @@
 """The tails of one chunk server: the messages 0x0410 to 0x041b, the way down the chain, and replicas made of tails.
 
 A tail is open only in the process that made it. One that is found on disk at the start takes nothing more: it only says
-what it holds, and can be published (docs/record-append.md).
+what it holds, and can be published (docs/internals/record-append.md).
 """
 
 from __future__ import annotations

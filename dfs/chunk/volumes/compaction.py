@@ -1,7 +1,7 @@
 """Compaction: give the space of deleted small replicas back, volume by volume.
 
 Crash-safe at every step: records are appended and synced before their old volume goes, and a copy that a crash left
-behind is recognised at start (docs/chunk-format.md).
+behind is recognised at start (docs/internals/chunk-format.md).
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """The bytes of a volume: records of small replicas and of their deletions, the index of a full volume (format:
-docs/chunk-format.md), and reading them at start, whatever power cuts or disks did to them.
+docs/internals/chunk-format.md), and reading them at start, whatever power cuts or disks did to them.
 
 A record is a header and, for a replica, what a plain file would hold (dfs.chunk.layout). The CRC of a header is seeded
 with the volume's salt, and it says its own offset: bytes that users store cannot pass for a record.
@@ -21,9 +21,9 @@ from dfs.chunk.descriptors import opened_fd
 from dfs.chunk.layout import CHUNK_SIZE_MAX, decode_footer, file_size
 from dfs.chunk.writeback import PAGE_SIZE
 from dfs.errors import ChunkCorrupt, VersionMismatch
-from dfs.file_handle import write_at
 from dfs.ids import ChunkHandle
 from dfs.log import get_logger
+from dfs.system.file_handle import write_at
 
 RECORD_MAGIC = b"DFSr"
 RECORD_VERSION = 1

@@ -1,4 +1,4 @@
-"""The small replicas of one disk, together in a few append-only files. Why and how: docs/small-files.md.
+"""The small replicas of one disk, together in a few append-only files. Why and how: docs/internals/small-files.md.
 
 A record counts from the moment at which its group commit is on the disk; places change then, under the lock, which is
 never held over input or output. Whoever writes or removes files has the commit's turn.
@@ -39,9 +39,9 @@ from dfs.chunk.volumes.records import (
 )
 from dfs.chunk.writeback import write_anew
 from dfs.errors import ChunkNotFound, DiskFailed, DiskFull
-from dfs.file_handle import write_at
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
+from dfs.system.file_handle import write_at
 
 VOLUME_CHUNK_MAX = 256 * 1024  # bytes of a chunk that goes into a volume; above it a file of its own costs little more
 VOLUME_SIZE = 64 * 1024 * 1024  # bytes after which one is full; a start reads at most one per disk record by record

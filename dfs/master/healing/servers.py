@@ -15,8 +15,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import median
 
+from dfs.feature_level import LEVEL_FIRST
 from dfs.ids import ChunkHandle, ServerId
-from dfs.level import LEVEL_FIRST
 from dfs.master.healing.garbage import Unclaimed
 from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import Heartbeat

@@ -19,8 +19,8 @@ from typing import Any
 import msgspec
 
 from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId
-from dfs.level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.master.state import checkpoint_rows as dumped
 from dfs.master.state import extents
 from dfs.master.state.attributes import DIRECTORY_MODE, FILE_MODE, made, xattrs_size

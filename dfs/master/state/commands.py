@@ -3,7 +3,8 @@
 A client's mutation (dfs.net.messages.Mutation) is a command as it is. The leader's own commands are below; their type
 numbers are never accepted at a port. Time, ids and placement are drawn by the leader before and travel inside.
 
-A new command is born with a level (dfs.level): it stands in `machine.SINCE`. A new field of an old one comes last, its
+A new command is born with a level (dfs.feature_level): it stands in `machine.SINCE`. A new field
+of an old one comes last, its
 default is empty (0, false, ""), and it stays so until its level is reached.
 
 msgspec drops fields behind those that it knows. That is right between a client and a server; in the replicated state
@@ -19,8 +20,8 @@ from typing import Any, Final
 import msgspec
 
 from dfs.errors import ProtocolError, VersionMismatch
+from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId
-from dfs.level import LEVEL
 from dfs.net import messages as m
 from dfs.net.parts import AppenderState, Part
 

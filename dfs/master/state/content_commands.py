@@ -20,8 +20,8 @@ from dfs.errors import (
     NotFound,
     Overloaded,
 )
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_HOLES
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
-from dfs.level import LEVEL_ATTRIBUTES, LEVEL_HOLES
 from dfs.master.state import extents as packing
 from dfs.master.state.attributes import Attributes, changed, new_file, with_replication
 from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX

@@ -17,8 +17,7 @@ from itertools import accumulate, chain
 from typing import Any, TypeVar
 
 from dfs import errors, paths
-from dfs.ids import ID_SIZE, ChunkHandle, ServerId, writer_of
-from dfs.level import (
+from dfs.feature_level import (
     LEVEL_ATTRIBUTES,
     LEVEL_FIRST,
     LEVEL_IMPORTS,
@@ -27,6 +26,7 @@ from dfs.level import (
     LEVEL_TOGETHER,
     LEVEL_WRITERS,
 )
+from dfs.ids import ID_SIZE, ChunkHandle, ServerId, writer_of
 from dfs.master.state import (
     attribute_commands,
     checkpoint,
@@ -47,11 +47,11 @@ from dfs.master.state.chunkmap import ChunkMap
 from dfs.master.state.directory_walk import directories_page
 from dfs.master.state.file_walk import PATHS_SIZE_MAX, WalkPage, entries_after, walk_page
 from dfs.master.state.inline import InlineTable
-from dfs.master.state.links import follow, followed
 from dfs.master.state.namespace import FIRST_ID, shown, status_of, statuses_of
 from dfs.master.state.nodes import Directory, File, Node
 from dfs.master.state.parts import TIME_MAX_MS, StateParts, check_invariants
 from dfs.master.state.sessions import WriterTable
+from dfs.master.state.symlinks import follow, followed
 from dfs.master.state.tails import TailRecord, TailTable
 from dfs.master.state.views import ChunkView, Extent, ExtentsView, RegisteredServer
 from dfs.net import messages as m
@@ -145,7 +145,7 @@ class MasterState:
 
     @property
     def level(self) -> int:
-        """The common level of all nodes (dfs.level)."""
+        """The common level of all nodes (dfs.feature_level)."""
         return self._parts.level
 
     @property

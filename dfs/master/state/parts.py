@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from dfs.errors import HasSnapshots, InvalidArgument, LimitExceeded, NotADirectory
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_WRITERS
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId
-from dfs.level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_WRITERS
 from dfs.master.state import extents
 from dfs.master.state.chunkmap import TAKEN_APART_STEP, ChunkMap
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
@@ -65,7 +65,7 @@ class StateParts:
     """Everything that is replicated. Only handlers change it, and only after all their checks."""
 
     def __init__(self, trash_keep_ms: int, replication: int) -> None:
-        self.level = LEVEL_FIRST  # what all nodes understand (dfs.level); it never falls
+        self.level = LEVEL_FIRST  # what all nodes understand (dfs.feature_level); it never falls
         self.clock_ms = 0  # the state clock: the latest leader's time seen; it never goes back
         self.now_us = 0  # the time of a command on files, in microseconds: its own, from LEVEL_ATTRIBUTES on
         self.born_ms = 0  # the state clock at the first command: no chunk of this state was allocated before

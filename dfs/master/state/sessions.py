@@ -18,8 +18,8 @@ from dataclasses import dataclass
 import msgspec
 
 from dfs.errors import InvalidArgument, Overloaded, SessionExpired
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
-from dfs.level import LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 

@@ -2,7 +2,8 @@
 
 What is shared is the table of entries, with all nodes in it; `EntryTable.sharers` counts the directories that have
 it. Only `Namespace.locate`, on its way from the root, and `own_below` make tables single again: what they return may be
-changed. Sharing is a matter of memory alone: no outcome depends on it, and a dump keeps it. See docs/snapshots.md.
+changed. Sharing is a matter of memory alone: no outcome depends on it, and a dump keeps it. See
+docs/guide/snapshots.md.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ live directory afterwards pays for a copy of the directories on the way to it, o
 from __future__ import annotations
 
 from dfs.errors import AlreadyExists, HasSnapshots, InvalidArgument, InvalidName, LimitExceeded, NotADirectory
-from dfs.level import LEVEL_NAMES
+from dfs.feature_level import LEVEL_NAMES
 from dfs.master.state import sharing
 from dfs.master.state.namespace import Place, check_changeable, check_names, descend, shown
 from dfs.master.state.nodes import Directory, File, Node, account, count_nodes, node_below, stored_size_of

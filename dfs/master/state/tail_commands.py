@@ -1,4 +1,4 @@
-"""Handlers of the commands that open and seal tails (docs/record-append.md).
+"""Handlers of the commands that open and seal tails (docs/internals/record-append.md).
 
 Each handler checks everything, then changes everything; it raises a DfsError before the first change or not at all.
 """

@@ -1,7 +1,7 @@
 """Open tails and the memory of appenders: the part of the replicated state that makes record append exactly-once.
 
 It knows which file has an open tail, what is kept of the appenders of each file, and which versions of a file are
-beginnings of its present one. How tails are made and sealed: docs/record-append.md.
+beginnings of its present one. How tails are made and sealed: docs/internals/record-append.md.
 
 Tails are kept by path: nothing that moves or replaces a path is applied while a tail is open there or below.
 """

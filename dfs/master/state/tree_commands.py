@@ -6,14 +6,14 @@ Each handler checks everything, then changes everything; it raises a DfsError be
 from __future__ import annotations
 
 from dfs import errors
-from dfs.level import LEVEL_EMPTY_TARGETS, LEVEL_NAMES
+from dfs.feature_level import LEVEL_EMPTY_TARGETS, LEVEL_NAMES
 from dfs.master.state import extents
 from dfs.master.state.attributes import DIRECTORY_MODE, changed, creator_of, made, new_file
-from dfs.master.state.links import follow
 from dfs.master.state.namespace import Place, check_names, files_below, shown, status_of
 from dfs.master.state.nodes import Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
 from dfs.master.state.quotas import Growth
+from dfs.master.state.symlinks import follow
 from dfs.master.state.trash import Trashed
 from dfs.net import messages as m
 from dfs.net.parts import TIME_NOW, Kind, NewAttributes

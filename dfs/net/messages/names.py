@@ -46,7 +46,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     replication: int  # the cluster's default
     chunk_size: int
     healing: p.HealingStatus = p.HealingStatus()
-    level: int = 1  # of the replicated state (dfs.level)
+    level: int = 1  # of the replicated state (dfs.feature_level)
     stray_count: int = 0  # chunks that servers report and this state has never heard of: those of another state
     is_imported: bool = False  # this state began with an export, so that such chunks are to be expected
 

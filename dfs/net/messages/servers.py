@@ -36,7 +36,7 @@ class RegisterServer(Message, frozen=True, array_like=True):
     rack: str
     incarnation: bytes
     capacity: int
-    level: int = 1  # the newest that its program understands (dfs.level)
+    level: int = 1  # the newest that its program understands (dfs.feature_level)
 
 
 @message(0x0301)
@@ -76,7 +76,7 @@ class HeartbeatReply(Message, frozen=True, array_like=True):
     orders: tuple[p.DeleteReplica, ...] = ()
     copies: tuple[p.CopyReplica, ...] = ()  # `copying` of the next heartbeats confirms them; a repeated one is the same
     copy_rate_max: int = 0  # bytes per second that this server may fetch for copies that are not urgent; 0 = no limit
-    level: int = 1  # of the replicated state: nothing newer is written to a disk (dfs.level)
+    level: int = 1  # of the replicated state: nothing newer is written to a disk (dfs.feature_level)
     clock_ms: int = 0  # the cluster's time, by which tokens expire; 0: a leader that does not tell
 
 

@@ -1,4 +1,5 @@
-"""What is said about open tails: record append, reading what it appended, and sealing (docs/record-append.md).
+"""What is said about open tails: record append, reading what it appended, and sealing
+(docs/internals/record-append.md).
 
 Sizes are bytes, times are milliseconds since 1970.
 """

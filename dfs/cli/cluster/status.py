@@ -1,0 +1,393 @@
+"""The verb `status`: all masters and the leader are asked, and judged in one view, as text and as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import click
+from msgspec.structs import asdict
+
+from dfs.cli import exit_codes, output
+from dfs.cli.cluster.admin_servers import balance_json, done_text, eta_json
+from dfs.cli.context import Cli
+from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.output import count_text, duration_text, fields, size_text, table
+from dfs.client import DfsClient
+from dfs.clock import SYSTEM_CLOCK
+from dfs.config import ClusterConfig, load_config, way_to_start
+from dfs.errors import DfsError, NoQuorum
+from dfs.local import state_findings
+from dfs.local.cluster import LocalCluster
+from dfs.local.cluster_findings import CLUSTER_TIME, WrongClock, full_text, lost_masters, wrong_clocks
+from dfs.local.findings import told_together
+from dfs.net.messages import GetClusterStatusReply
+from dfs.net.parts import HealingStatus, MasterStatus, ServerStatus
+
+NAMES_MAX: Final = 10  # in one line
+_COLOUR: Final = {"healthy": "good", "degraded": "doubtful", "unreachable": "bad"}
+
+
+@verb("status")
+@json_option
+@pass_cli
+def status_verb(cli: Cli, as_json: bool) -> None:
+    """Show masters, chunk servers and what is missing; ends with 0 healthy, 1 degraded, 4 unreachable.
+
+    Works without a quorum, too: it then shows the masters that answer.
+    """
+    path = cli.find_config()
+    health = Health.ask(cli.client, None if path is None else load_config(path))
+    if as_json:
+        output.print_json(health.as_json())
+    else:
+        first, *rest = health.lines()
+        output.line(first.replace(health.verdict, output.coloured(health.verdict, _COLOUR[health.verdict]), 1))
+        output.lines(rest)
+        if health.verdict == "unreachable" and (hint := cli.way_to_own_cluster()):
+            output.line(hint)
+    raise click.exceptions.Exit(health.exit_code)
+
+
+def last_words_here(config: ClusterConfig | None) -> dict[str, str]:
+    """Return why daemons that `dfs up` started here ended or are left out, by name; nothing for another user's."""
+    try:
+        return {} if config is None else LocalCluster(config).last_words()
+    except (DfsError, OSError):
+        return {}
+
+
+@dataclass(frozen=True, slots=True)
+class SilentMaster:
+    """A master that did not answer; `name` is its address when nothing tells its name."""
+
+    name: str
+    address: str
+    error: DfsError
+
+    @property
+    def is_refusal(self) -> bool:
+        """Return whether it is there and does not let us in."""
+        return exit_codes.exit_code_of(self.error) == exit_codes.EXIT_REFUSED
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The answers. `cluster` is `None` when no leader answered; `error` says why.
+
+    `config` is `None` where no cluster.ini is. `clocks`: those that are off. `last_words`: why daemons of this
+    machine ended or are left out, by name, as far as they said it.
+    """
+
+    masters: Sequence[MasterStatus]
+    silent: Sequence[SilentMaster]
+    cluster: GetClusterStatusReply | None
+    error: DfsError | None
+    clocks: Sequence[WrongClock]
+    config: ClusterConfig | None
+    last_words: Mapping[str, str]
+
+    @classmethod
+    def ask(cls, client: DfsClient, config: ClusterConfig | None) -> Health:
+        """Ask every master for itself, and the leader for the rest."""
+        last_words = last_words_here(config)
+        masters, silent, asked_ms = ask_masters(client, config)
+        cluster, error = None, None
+        if silent and not any(master.leader for master in masters):
+            error = _cause(masters, silent)
+        else:
+            try:
+                cluster = client.cluster_status()
+            except DfsError as caught:
+                error = caught
+        if cluster is not None and not any(master.role == "leader" for master in masters):  # one was elected since then
+            masters, silent, asked_ms = ask_masters(client, config)
+        clocks = wrong_clocks(masters, asked_ms, () if cluster is None else cluster.servers)
+        return cls(masters, silent, cluster, error, clocks, config, last_words)
+
+    @property
+    def problems(self) -> list[str]:
+        """Return what is wrong, in words; nothing when all is well."""
+        if self.cluster is None and not self.masters and not any(silent.is_refusal for silent in self.silent):
+            way = way_to_start(silent.address for silent in self.silent)
+            return [f"no master answers; do they run ({way})? `dfs doctor` tells more"]
+        return list(self._judge())
+
+    def _judge(self) -> Iterator[str]:
+        if self.cluster is not None and state_findings.is_state_missing(self.cluster):
+            yield state_findings.missing_state_text(self.cluster)
+        yield from self._judge_masters()
+        if self.cluster is None:
+            if self.masters:
+                yield "no master leads: fewer than a majority of them take part, or reach each other"
+            return
+        for server in self.cluster.servers:
+            if server.state == "late" and server.heartbeat_age_s < 0 and not is_excused(server):
+                yield f"chunk server {server.info.name} has not reported to the new leader yet"
+            elif server.state != "alive" and not is_excused(server):
+                yield f"chunk server {server.info.name} is {server.state}"
+        for server in self.cluster.servers:
+            for disk in server.disks:
+                if disk.state != "ok":
+                    yield f"disk {disk.path} of chunk server {server.info.name} is {disk.state}"
+        if full := full_text(self.cluster, self.config):
+            yield full
+        space = self.cluster.space
+        if space.missing:
+            yield f"{count_text(space.missing, 'chunk')} without any live replica"
+        if space.under_replicated_live:
+            yield f"{count_text(space.under_replicated_live, 'chunk')} under-replicated"
+        if space.single:
+            yield f"{count_text(space.single, 'chunk has', 'chunks have')} a single copy"
+        if not self.cluster.servers:
+            yield "no chunk server has registered"
+        yield from (_clock_text(clock) for clock in self.clocks if clock.is_bad)
+
+    def _judge_masters(self) -> Iterator[str]:
+        for silent in self.silent:
+            yield f"master {silent.name} {'refuses this client' if silent.is_refusal else 'does not answer'}"
+        for master in self.masters:
+            if master.role in ("joining", "stopped"):
+                yield f"master {master.name} is {master.role}, without a vote"
+        for name in lost_masters(self.masters):
+            yield f"master {name} hears no leader"
+
+    @property
+    def notes(self) -> list[str]:
+        """Return what somebody should do one day, and what harms nobody now."""
+        found = [f"clocks: {_clock_text(clock)}; is NTP at work?" for clock in self.clocks if not clock.is_bad]
+        if self.cluster is None:
+            return found
+        upgrade = state_findings.Upgrade.of(self.masters, self.cluster)
+        if upgrade.older:
+            run = "runs" if len(upgrade.older) == 1 else "run"
+            found.append(f"upgrade: {', '.join(upgrade.older)} {run} an older program; upgrade them, too")
+        elif not upgrade.is_finished:
+            found.append("upgrade: not finished: run `dfs admin finish-upgrade`")
+        known = {server.info.name for server in self.cluster.servers}
+        sections = () if self.config is None else self.config.chunk_servers
+        if missing := [server.name for server in sections if server.name not in known]:
+            who = count_text(len(missing), "chunk server of cluster.ini is", "chunk servers of cluster.ini are")
+            names = ", ".join(missing[:NAMES_MAX]) + (", …" if len(missing) > NAMES_MAX else "")
+            found.append(f"servers: {who} not in the cluster: {names}; start what is missing, or take it out there")
+        if self.cluster.stray_count and not state_findings.is_state_missing(self.cluster):
+            found.append(f"strays: {state_findings.kept_text(self.cluster)}: {state_findings.WAY_OUT_OF_SOME}")
+        return found
+
+    @property
+    def reasons(self) -> dict[str, str]:
+        """Return what is known here of the nodes that are no part of the cluster now, by name."""
+        away = [silent.name for silent in self.silent if not silent.is_refusal]
+        is_led = any(master.leader for master in self.masters)
+        away += [master.name for master in self.masters if not is_led or master.role not in ("leader", "follower")]
+        if self.cluster is not None and self.config is not None:
+            heard = {server.info.name for server in self.cluster.servers if server.state in ("alive", "slow")}
+            away += [server.name for server in self.config.chunk_servers if server.name not in heard]
+        return {name: self.last_words[name] for name in away if name in self.last_words}
+
+    @property
+    def verdict(self) -> str:
+        if self.cluster is None:
+            return "unreachable"
+        return "degraded" if self.problems else "healthy"
+
+    @property
+    def exit_code(self) -> int:
+        if self.cluster is not None:
+            return exit_codes.EXIT_FAILED if self.problems else exit_codes.EXIT_OK
+        code = exit_codes.EXIT_FAILED if self.error is None else exit_codes.exit_code_of(self.error)
+        return exit_codes.EXIT_UNREACHABLE if code == exit_codes.EXIT_FAILED else code
+
+    def lines(self) -> Iterator[str]:
+        problems = self.problems
+        yield f"{self.verdict}{': ' + '; '.join(problems) if problems else ''}"
+        yield from told_together(self.reasons)
+        sections = self.config.masters if self.config is not None else ()
+        if self.cluster is not None and state_findings.is_state_missing(self.cluster):
+            yield state_findings.way_out(sections)
+        if self.cluster is None and (text := state_findings.empty_folders_text(self.masters, sections)):
+            yield text
+        yield ""
+        rows = [("MASTER", "ROLE", "TERM", "APPLIED", "LEADER", "UPTIME")]
+        for master in self.masters:
+            numbers = str(master.term), str(master.applied)
+            rows.append((master.name, master.role, *numbers, master.leader or "-", duration_text(master.uptime_s)))
+        rows += [
+            (silent.name, "refuses us" if silent.is_refusal else "unreachable", "-", "-", "-", "-")
+            for silent in self.silent
+        ]
+        yield from table(rows, (2, 3))
+        yield ""
+        if self.cluster is not None:
+            yield from _cluster_lines(self.cluster)
+            yield from self.notes
+        elif self.error is not None:
+            yield f"chunk servers unknown: {exit_codes.describe(self.error)}"
+
+    def as_json(self) -> dict[str, Any]:
+        masters: list[dict[str, Any]] = [
+            {
+                **fields(master, "name role term applied commit version level"),
+                "is_reachable": True,
+                "leader": master.leader or None,
+                "uptime_s": round(master.uptime_s, 3),
+                "error": None,
+            }
+            for master in self.masters
+        ]
+        masters += [
+            {**fields(silent, "name address"), "is_reachable": False, "error": silent.error.message}
+            for silent in self.silent
+        ]
+        value = {"health": self.verdict, **fields(self, "problems notes reasons"), "masters": masters}
+        if self.cluster is None:
+            error = self.error.message if self.error else None
+            return {**value, "chunk_servers": None, "space": None, "error": error}
+        more = "mode_until_ms left_count left_size stored_size disk_wait_ms level clock_ahead_ms"
+        return {
+            **value,
+            "chunk_servers": [
+                {**server_json(server), **fields(server, more), "mode_until_ms": server.mode_until_ms or None}
+                for server in self.cluster.servers
+            ],
+            "space": asdict(self.cluster.space),
+            "healing": healing_json(self.cluster.healing),
+            **fields(self.cluster, "replication chunk_size level stray_count"),
+            "error": None,
+        }
+
+
+def ask_masters(
+    client: DfsClient, config: ClusterConfig | None
+) -> tuple[list[MasterStatus], list[SilentMaster], tuple[int, int]]:
+    """Return those that answered and those that did not, each sorted by name, and from when to when that took."""
+    names = {} if config is None else {master.address: master.name for master in config.masters}
+    begun_ms = SYSTEM_CLOCK.wall_ms()
+    answers = client.master_statuses()
+    asked_ms = begun_ms, SYSTEM_CLOCK.wall_ms()
+    masters = [answer for answer in answers if isinstance(answer, MasterStatus)]
+    silent = [
+        SilentMaster(names.get(answer[0], answer[0]), *answer)
+        for answer in answers
+        if not isinstance(answer, MasterStatus)
+    ]
+    return sorted(masters, key=lambda m: m.name), sorted(silent, key=lambda m: m.name), asked_ms
+
+
+def _cause(masters: Sequence[MasterStatus], silent: Sequence[SilentMaster]) -> DfsError:
+    """Return why no leader is there: a refusal of all masters tells more than their silence."""
+    refusals = [master.error for master in silent if master.is_refusal]
+    if refusals and not masters:
+        return refusals[0]
+    known = count_text(len(masters) + len(silent), "master")
+    return NoQuorum(f"{len(masters)} of {known} {'answers' if len(masters) == 1 else 'answer'} and none leads")
+
+
+def _clock_text(clock: WrongClock) -> str:
+    whose = clock.owner if clock.owner == CLUSTER_TIME else f"the clock of {clock.owner}"
+    return f"{whose} is {duration_text(abs(clock.ahead_s))} {'ahead' if clock.ahead_s > 0 else 'behind'}"
+
+
+def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
+    rows = [("CHUNK SERVER", "STATE", "HEARTBEAT", "CHUNKS", "CAPACITY", "FREE", "RACK", "ADDRESS")]
+    for server in sorted(cluster.servers, key=lambda server: server.info.name):
+        heard = "never" if server.heartbeat_age_s < 0 else f"{duration_text(server.heartbeat_age_s)} ago"
+        sizes = str(server.chunk_count), output.human_size(server.capacity), output.human_size(server.free)
+        rows.append((server.info.name, mode_text(server), heard, *sizes, server.info.rack, server.info.address))
+    yield from table(rows, (2, 3, 4, 5))
+    yield ""
+    space = cluster.space
+    snapshots = f"; {count_text(space.snapshot_count, 'snapshot')}" if space.snapshot_count else ""
+    yield (
+        f"{count_text(space.file_count, 'file')} in {count_text(space.directory_count, 'directory', 'directories')},"
+        f" {size_text(space.live_size)}; trash {size_text(space.trash_size)}{snapshots}"
+    )
+    yield (
+        f"{count_text(space.chunk_count, 'chunk')}, {size_text(space.chunk_stored_size)} with replicas;"
+        f" {space.under_replicated_live} under-replicated, {space.missing} missing,"
+        f" {count_text(space.garbage_count, 'chunk')} of garbage"
+    )
+    if space.unclaimed_count:
+        yield (
+            f"{count_text(space.unclaimed_count, 'chunk')}, {size_text(space.unclaimed_stored_size)},"
+            " of unfinished puts: what interrupted ones left is removed within minutes"
+        )
+    yield from healing_lines(cluster.healing)
+
+
+# --- what `dfs admin report` shows, too
+
+
+def mode_text(server: ServerStatus) -> str:
+    """Return the state of a server with what an administrator wants of it."""
+    match server.mode:
+        case "draining":
+            return f"{server.state}, draining: {server.left_count} left"
+        case "drained":
+            return f"{server.state}, safe to power off"
+        case "maintenance":
+            return f"{server.state}, maintenance until {output.local_time(server.mode_until_ms)}"
+    return server.state
+
+
+def is_excused(server: ServerStatus) -> bool:
+    """Whether its silence is what an administrator wants."""
+    return server.mode in ("maintenance", "drained") and server.state in ("late", "dead")
+
+
+def server_json(server: ServerStatus) -> dict[str, Any]:
+    return {
+        **fields(server.info, "name address rack"),
+        "server_id": server.info.server_id.hex(),
+        **fields(server, "state capacity free chunk_count"),
+        "heartbeat_age_s": None if server.heartbeat_age_s < 0 else round(server.heartbeat_age_s, 3),
+        "mode": server.mode or None,
+        "disks": [{**asdict(disk), "reason": disk.reason or None} for disk in server.disks],
+    }
+
+
+def healing_lines(healing: HealingStatus) -> Iterator[str]:
+    """Yield what is going on; nothing when all is well."""
+    none, one, more = healing.waiting
+    if one or more or none:
+        rate = f", {size_text(healing.rate)}/s" if healing.rate else ""
+        yield (
+            f"repair: {count_text(none + one + more, 'chunk')} to copy ({none} without a live replica, {one}"
+            f" with one, {more} with more), {size_text(healing.waiting_size)}; {healing.copying_count} under"
+            f" way{rate}, {done_text(healing.eta_s)}"
+        )
+        if one:
+            yield f"repair: chunks with one live replica: {done_text(healing.safe_eta_s)}"
+    if healing.blocked_count:
+        yield f"repair: {count_text(healing.blocked_count, 'chunk')} cannot be copied: {healing.blocked_reason}"
+    if healing.deferred_count:
+        yield (
+            f"repair: {count_text(healing.deferred_count, 'chunk waits', 'chunks wait')} for a silent server to return"
+            " (repair_after, or the end of its maintenance)"
+        )
+    if healing.surplus_count or healing.misplaced_count:
+        yield (
+            f"surplus: {count_text(healing.surplus_count, 'chunk')} with too many replicas;"
+            f" {count_text(healing.misplaced_count, 'chunk')} in one rack that could be in several"
+        )
+    balance = healing.balance
+    apart = f"fills are {balance.spread * 100:.1f} points apart"
+    if balance.state in ("running", "waiting"):
+        why = " (waits for repair)" if balance.state == "waiting" else ""
+        rate = f", {size_text(balance.rate)}/s" if balance.rate else ""
+        yield f"balance: {size_text(balance.left_size)} to move{why}{rate}, {done_text(balance.eta_s)}; {apart}"
+    elif balance.state == "settled":
+        yield f"balance: {apart}; no chunk can be moved to better that"
+    elif balance.state == "stopped":
+        yield "balance: stopped by an administrator"
+
+
+def healing_json(healing: HealingStatus) -> dict[str, Any]:
+    return {
+        **asdict(healing),
+        "waiting": dict(zip(("none", "one", "more"), healing.waiting, strict=True)),
+        "eta_s": eta_json(healing.eta_s),
+        "safe_eta_s": eta_json(healing.safe_eta_s),
+        "balance": balance_json(healing.balance),
+    }

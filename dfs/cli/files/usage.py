@@ -1,0 +1,165 @@
+"""The verbs `du`, `df` and `count`. The masters keep all sums; nothing is walked to count it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import click
+
+from dfs import paths as path_rules
+from dfs.cli import output
+from dfs.cli.context import Cli
+from dfs.cli.files.quota import HEADER, columns, quota_json
+from dfs.cli.group import human_option, json_option, pass_cli, stale_option, verb
+from dfs.cli.operands import REMOTE, Operand, statuses
+from dfs.cli.output import count_text
+from dfs.client.servers import room
+from dfs.net.parts import FileStatus, Kind, QuotaStatus
+
+DEPTH_MAX: Final = 100  # levels that `du` goes down: far more than people make
+
+
+@verb("du")
+@click.argument("paths", nargs=-1, type=REMOTE)
+@click.option("-s", "--summarize", is_flag=True, help="One line for each path, not for each of its entries.")
+@click.option("-d", "--max-depth", type=click.IntRange(0, DEPTH_MAX), metavar="N", help="Go down N levels (1).")
+@click.option("-c", "--total", "with_total", is_flag=True, help="End with a line for all PATHS (not in JSON).")
+@human_option
+@json_option
+@stale_option
+@pass_cli
+def du_verb(
+    cli: Cli,
+    paths: tuple[str, ...],
+    summarize: bool,
+    max_depth: int | None,
+    with_total: bool,
+    human: bool,
+    as_json: bool,
+) -> None:
+    """Show size and stored size (all replicas) of PATHS, or of the entries of the directories among them."""
+    if summarize and max_depth:
+        raise click.UsageError("-s is -d 0; give one of them")
+    failures = cli.failures()
+    depth = 0 if summarize else 1 if max_depth is None else max_depth
+    size = stored_size = 0
+
+    def below(operand: Operand, levels: int) -> Iterator[tuple[Operand, FileStatus]]:
+        with failures.catch():
+            for entry in cli.client.list(operand.path):
+                yield operand.child(entry.path), entry
+                if levels > 1 and entry.kind is Kind.DIRECTORY:
+                    yield from below(operand.child(entry.path), levels - 1)
+
+    def found() -> Iterator[tuple[Operand, FileStatus]]:
+        nonlocal size, stored_size
+        for operand, status in statuses(cli, paths or (".",), failures):
+            size, stored_size = size + status.size, stored_size + status.stored_size
+            if depth and status.kind is Kind.DIRECTORY:
+                yield from below(operand, depth)
+            else:
+                yield operand, status
+
+    def row(size: int, stored_size: int, name: str) -> tuple[str, str, str]:
+        return output.size_column(size, human=human), output.size_column(stored_size, human=human), name
+
+    if as_json:
+        output.print_json_array({"path": o.path, **output.fields(s, "size stored_size")} for o, s in found())
+    else:
+        rows = [row(status.size, status.stored_size, operand.shown) for operand, status in found()]
+        total = [row(size, stored_size, "total")] if with_total else []
+        output.lines(output.table(rows + total, right=(0, 1)))
+    failures.finish()
+
+
+@verb("df")
+@human_option
+@click.argument("path", required=False, type=REMOTE, metavar="")
+@json_option
+@pass_cli
+def df_verb(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
+    """Show the space of the cluster: its disks, and what fills them."""
+    if path is not None:
+        cli.client.stat(cli.resolve(path))  # one cluster is one file system, but a wrong name should not pass
+    status = cli.client.cluster_status()
+    alive = [server for server in status.servers if server.state != "dead"]
+    capacity, free = room(alive)
+    space = status.space
+    if as_json:
+        sizes = (
+            "live_size trash_size chunk_stored_size snapshot_size garbage_stored_size unclaimed_stored_size inline_size"
+        )
+        counts = "file_count directory_count trash_count chunk_count snapshot_count garbage_count unclaimed_count"
+        counts += " inline_count"
+        disks = {"capacity": capacity, "used": capacity - free, "free": free}
+        cluster = output.fields(status, "replication chunk_size")
+        output.print_json({**disks, **output.fields(space, f"{sizes} {counts}"), **cluster})
+        return
+
+    def size(value: int) -> str:
+        return output.size_column(value, human=human)
+
+    percent = f"{100 * (capacity - free) / capacity:.0f}%" if capacity else "-"
+    servers = f"{len(alive)} of {len(status.servers)}"
+    rows = [
+        ("CAPACITY", "USED", "FREE", "USE%", "SERVERS"),
+        (size(capacity), size(capacity - free), size(free), percent, servers),
+    ]
+    output.lines(output.table(rows, right=(0, 1, 2, 3)))
+    output.line()
+    entries, snapshots = count_text(space.trash_count, "entry", "entries"), count_text(space.snapshot_count, "snapshot")
+    chunks, garbage = count_text(space.chunk_count, "chunk"), count_text(space.garbage_count, "chunk")
+    kept = count_text(space.unclaimed_count, "chunk")
+    inline = count_text(space.inline_count, "small chunk")
+    what_fills_them = (
+        ("files", space.live_size, f"{count_text(space.file_count, 'file')} (size without replicas)"),
+        ("trash", space.trash_size, f"{entries}, freed when they expire or by `dfs expunge`"),
+        ("snapshots", space.snapshot_size, f"{snapshots}; what they share with files takes no space"),
+        ("chunks", space.chunk_stored_size, f"{chunks} with all replicas, of files, trash and snapshots"),
+        ("inline", space.inline_size, f"{inline} in the masters' state, not on these disks yet"),
+        ("garbage", space.garbage_stored_size, f"{garbage} being removed from the disks"),
+        ("unfinished", space.unclaimed_stored_size, f"{kept} of puts that go on; of interrupted ones removed soon"),
+    )
+    output.lines(output.table([(label, size(value), text) for label, value, text in what_fills_them], right=(1,)))
+
+
+@verb("count")
+@click.argument("paths", nargs=-1, required=True, type=REMOTE)
+@human_option
+@click.option("-v", "--header", is_flag=True, help="Print a header.")
+@click.option("-q", "--quota", "with_quota", is_flag=True, help="Before that: limit and use of names, and of bytes.")
+@json_option
+@pass_cli
+def count_verb(cli: Cli, paths: tuple[str, ...], human: bool, header: bool, with_quota: bool, as_json: bool) -> None:
+    """Count directories (the named one included), files and bytes of PATHS."""
+    failures = cli.failures()
+    items: list[dict[str, Any]] = []
+    rows: list[tuple[str, ...]] = [(*(HEADER if with_quota else ()), "DIRECTORIES", "FILES", "SIZE", "PATH")]
+    for operand, status in statuses(cli, paths, failures):
+        is_directory = status.kind is Kind.DIRECTORY
+        directories, files = (status.directory_count + 1, status.file_count) if is_directory else (0, 1)
+        item: dict[str, Any] = {
+            "path": operand.path,
+            "directory_count": directories,
+            "file_count": files,
+            "size": status.size,
+        }
+        size = output.size_column(status.size, human=human)
+        row: tuple[str, ...] = str(directories), str(files), size, operand.shown
+        if with_quota:
+            quota = _own_quota(cli, operand.path)
+            item["quota"] = None if quota is None else quota_json(quota)
+            row = *columns(quota, human=human), *row
+        items.append(item)
+        rows.append(row)
+    if as_json:
+        output.print_json(items)
+    else:
+        output.lines(output.table(rows if header else rows[1:], right=range(len(rows[0]) - 1)))
+    failures.finish()
+
+
+def _own_quota(cli: Cli, path: str) -> QuotaStatus | None:
+    found = () if path_rules.split_snapshot(path) else cli.client.quotas.effective(path)
+    return next((quota for quota in found if quota.path == path), None)

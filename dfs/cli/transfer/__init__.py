@@ -1,0 +1,1 @@
+"""Commands that copy data between this machine and the cluster."""

@@ -1,0 +1,232 @@
+"""The verb `get`: fetch files and trees. A local target means what a remote one means to `cp`."""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import nullcontext
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dfs import paths as path_rules
+from dfs.cli.context import Cli
+from dfs.cli.exit_codes import LocalError, TargetExists
+from dfs.cli.group import json_option, pass_cli, stale_option, verb
+from dfs.cli.operands import NewNames, TransferPath, operands, same_name, statuses
+from dfs.cli.transfer.cluster_directories import check_fetched
+from dfs.cli.transfer.filters import PatternVerb, pattern_options
+from dfs.cli.transfer.runner import STREAM, Run, run_transfer
+from dfs.cli.transfer.walk import local_child, remote_pages
+from dfs.client.attributes import set_local
+from dfs.client.local_files import drop_special_link, replacing, settle
+from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
+from dfs.errors import AlreadyExists, DfsError, IsADirectory
+from dfs.net.messages import LocateManyReply
+from dfs.net.parts import Kind
+from dfs.sync.patterns import Rules
+
+SKIP_EXISTING = "Leave local files alone that exist: go on with an interrupted get."
+
+
+@verb("get", cls=PatternVerb)
+@click.argument("paths", nargs=-1, required=True, type=TransferPath(is_put=False), metavar="SOURCE... [TARGET]")
+@click.option("-r", "-R", "--recursive", is_flag=True, help="Directories with all they hold.")
+@click.option("-f", "--force", is_flag=True, help="Replace existing local files.")
+@click.option("-p", "--preserve", is_flag=True, help="Keep modes and times; as root owners, too.")
+@click.option("-n", "--skip-existing", "--no-clobber", "skips_existing", is_flag=True, help=SKIP_EXISTING)
+@pattern_options
+@click.option("-v", "--verbose", is_flag=True, help="Name each file that is fetched.")
+@json_option
+@stale_option
+@pass_cli
+def get_verb(
+    cli: Cli, /, paths: tuple[str, ...], recursive: bool, verbose: bool, as_json: bool, **options: Any
+) -> None:
+    """Fetch SOURCE... to the local TARGET (default: the current folder); the target `-` is stdout.
+
+    An existing folder as TARGET takes the sources in under their own names. Every byte is verified; a file appears
+    complete or not at all. With -f a replaced file leaves its mode and owner to the new one.
+    """
+    typed, target = (paths, ".") if len(paths) == 1 else (paths[:-1], paths[-1])
+    if not target:  # Path("") would be the current folder
+        raise click.UsageError("the local target is empty; is a variable of your script unset?")
+    if options["force"] and options["skips_existing"]:
+        raise click.UsageError("-f and --skip-existing contradict each other; give one of them")
+    failures = cli.failures()
+    if target == STREAM:
+        for operand in operands(cli, typed, failures):
+            with failures.catch():
+                cli.client.get(operand.path, sys.stdout.buffer)
+        sys.stdout.buffer.flush()
+        failures.finish()
+        return
+    sources = []
+    for operand, status in statuses(cli, typed, failures):
+        if status.kind is Kind.DIRECTORY and not recursive:
+            failures.add(IsADirectory(f"{operand.typed!r} is a directory; add -r"))
+        else:
+            sources.append((operand, status))
+    if not sources:
+        failures.finish()
+        return
+    here = Path(target)
+    is_directory, is_many = here.is_dir(), len(typed) > 1 or len(sources) > 1
+    if not is_directory and (is_many or (target.endswith("/") and sources[0][1].kind is Kind.FILE)):
+        raise LocalError(f"the local target {target!r} is not a directory; make it first, or name another")
+    in_parallel = is_many or recursive
+    with run_transfer(cli, sum(status.size for _, status in sources), in_parallel=in_parallel) as run:
+        run.is_verbose = verbose and not as_json
+        fetching = _Fetching(run, **options)
+        names = NewNames()
+        for operand, status in sources:
+            with run.failures.catch():
+                name = path_rules.basename(operand.path)
+                local = local_child(here, name) if is_directory and name else here
+                if status.kind is Kind.DIRECTORY:
+                    earlier = names.merge(str(local), operand.path)
+                    if earlier is not None:
+                        fetching.get_tree(operand.path, local, earlier)
+                elif names.take(str(local), operand.path):
+                    run.do(operand.typed, partial(fetching.get_file, status.size, operand.path, local))
+    run.summary("fetched", as_json, in_parallel)
+    failures.absorb(run.failures)
+    failures.finish()
+
+
+@verb("getmerge")  # hdfs users know it by this name
+@click.argument("paths", nargs=-1, required=True, type=TransferPath(is_put=False), metavar="SOURCE... TARGET")
+@click.option("-nl", "--newline", is_flag=True, help="Add a newline after each file.")
+@stale_option
+@pass_cli
+def getmerge_verb(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
+    """Fetch files, and those directly in directories, as the one local file TARGET; the target `-` is stdout."""
+    if len(paths) < 2:
+        raise click.UsageError("give one or more remote files or directories, and the local file")
+    failures = cli.failures()
+    with nullcontext(sys.stdout.buffer) if paths[-1] == STREAM else replacing(Path(paths[-1])) as stream:
+        for operand, status in statuses(cli, paths[:-1], failures):
+            found = [operand.path]
+            if status.kind is Kind.DIRECTORY:
+                below = cli.client.list(operand.path)
+                found = [path_rules.join(operand.path, one.path) for one in below if one.kind is Kind.FILE]
+            for path in found:
+                cli.client.get(path, stream)
+                stream.write(b"\n" * newline)
+        stream.flush()
+        failures.finish()  # nothing is made of a part of them
+
+
+@dataclass(frozen=True, slots=True)
+class _Fetching:
+    """One run of `get`, and how it was asked to fetch."""
+
+    run: Run
+    force: bool
+    preserve: bool
+    skips_existing: bool
+    rules: Rules
+
+    def get_tree(self, root: str, local: Path, earlier: list[str]) -> None:
+        """Fetch a tree; `earlier`: those that were fetched to there by the same command."""
+        run = self.run
+        check_fetched(run.cli, root, local, self.rules)
+
+        def replaced_by(path: str) -> str | None:
+            """Return the file of an earlier tree whose place this one would take."""
+            return next(filter(run.cli.client.exists, (path_rules.join(tree, path) for tree in earlier)), None)
+
+        def by_itself(item: UnpackItem) -> None:
+            run.do(item.path, partial(self._get_into_tree, item.file.size, item.path, item.target))
+
+        def pages() -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
+            for page, items in remote_pages(run, root, local, self.rules):
+                small = []
+                for item in items:
+                    is_there = (self.skips_existing or self.force) and os.path.lexists(item.target)
+                    if is_there and self.skips_existing:
+                        run.tally.add(skipped=1)
+                    elif self.force and (first := replaced_by(item.file.path)):
+                        run.failed(item.path, same_name(first, item.path, str(item.target)))
+                    elif item.file.mode and stat.S_IFMT(item.file.mode) not in (stat.S_IFREG, stat.S_IFLNK):
+                        run.tally.add(skipped=1)
+                        run.skip(f"{item.path}: a pipe, a socket or a device is not fetched")
+                    elif item.file.link:
+                        run.do(item.path, partial(self._make_link, item.file.link, item.target))
+                    elif is_there or not is_packable(item.file):  # what stands in its place is looked at one by one
+                        by_itself(item)
+                    else:
+                        small.append(item)
+                yield page, small
+
+        def fetched(item: UnpackItem) -> None:
+            run.arrived(str(item.target), item.file.size)
+            run.advance(item.file.size)
+            try:
+                if self.preserve:
+                    set_local(item.target, item.file)
+            except OSError as error:  # somebody removed it, or that file system keeps no times: one file's trouble
+                run.failed(item.path, error)
+
+        def failed(item: UnpackItem, error: DfsError) -> None:
+            is_taken = isinstance(error, AlreadyExists) and not self.force
+            run.failed(item.path, _exists(item.target) if is_taken else error)
+
+        run.cli.client.get_many(pages(), UnpackEvents(fetched, failed, by_itself), overwrite=self.force)
+
+    def _make_link(self, link: bytes, local: Path) -> None:
+        """Make a symbolic link of a tree here, as it is."""
+        if os.path.lexists(local):
+            if not self.force:
+                raise _exists(local)
+            local.unlink()
+        local.symlink_to(os.fsdecode(link))
+        self.run.arrived(str(local), 0)
+
+    def _get_into_tree(self, size: int, path: str, local: Path) -> None:
+        """Fetch a file of a tree; a link that stands in its place is replaced itself, never followed."""
+        if not local.is_symlink():
+            self.get_file(size, path, local)
+        elif self.force:
+            drop_special_link(local)
+            self._fetch(path, local)
+        else:
+            raise _exists(local)
+
+    def get_file(self, size: int, path: str, local: Path) -> None:
+        if self.skips_existing and os.path.lexists(local):
+            self.run.tally.add(skipped=1)
+            return
+        if local.is_dir():
+            raise LocalError(f"the local target {str(local)!r} is a directory; a file does not replace it")
+        if local.exists() and not local.is_file():
+            with local.open("wb") as stream:  # /dev/null, a pipe
+                self.run.cli.client.get(path, stream, progress=self.run.advance)
+            self.run.arrived(str(local), size)
+            return
+        if local.is_symlink() and self.force:
+            local = Path(os.path.realpath(local))  # the user named the link: its file is replaced, the link stays
+        if os.path.lexists(local) and not self.force:
+            raise _exists(local)
+        self._fetch(path, local)
+
+    def _fetch(self, path: str, local: Path) -> None:
+        try:
+            status = self.run.cli.client.get(path, local, overwrite=self.force, progress=self.run.advance)
+        except AlreadyExists as error:
+            if self.force:
+                raise
+            raise _exists(local) from error
+        if self.preserve:
+            settle(local)
+            set_local(local, status)
+        self.run.arrived(str(local), status.size)
+
+
+def _exists(local: Path) -> TargetExists:
+    return TargetExists(f"the local file {str(local)!r}")

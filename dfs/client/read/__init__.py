@@ -1,0 +1,1 @@
+"""The read path: from extents to verified bytes."""

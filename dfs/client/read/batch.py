@@ -1,0 +1,219 @@
+"""Many files that a program names, into memory or local ones: located by the hundred, small ones read in long runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Final
+
+from dfs.client.local_files import is_special, local_error
+from dfs.client.parallel import Cancellation, in_order
+from dfs.client.read.chunks import ReplicaReader
+from dfs.client.unpacking import (
+    Run,
+    SilentServers,
+    Unpacker,
+    UnpackEvents,
+    UnpackItem,
+    holders_of,
+    is_packable,
+    plan_runs,
+    read_run,
+)
+from dfs.errors import DfsError, IsADirectory, Unsupported
+from dfs.ids import ServerId
+from dfs.log import get_logger
+from dfs.net.messages import LOCATE_FILES_MAX, LocateManyReply
+from dfs.net.parts import LocatedFile
+
+PATHS_SIZE_MAX: Final = 256 * 1024  # characters of all paths in one question
+HELD_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes of contents that are read before the first of them is taken
+READS_AT_ONCE: Final = 4
+NOBODY: Final = frozenset[ServerId]()
+
+Content = bytes | DfsError
+Locate = Callable[[Sequence[str]], LocateManyReply]
+log = get_logger(__name__)
+
+
+def located_pages(locate: Locate, paths: Iterable[str]) -> Iterator[tuple[list[str], LocateManyReply]]:
+    """Yield some paths at a time with a page that tells of those where something is."""
+    for batch in _batches(paths):
+        left = batch
+        while left:
+            try:
+                page = locate(left)
+            except Unsupported:  # a master of an earlier release: the page tells nothing
+                page = LocateManyReply((), (), (), has_more=False)
+            count = len(left)
+            if page.has_more:
+                last = page.files[-1].path
+                count = max(index for index, path in enumerate(left) if path == last) + 1
+            yield left[:count], page
+            left = left[count:]
+
+
+@dataclass(frozen=True, slots=True)
+class ManyReader:
+    """`locate` asks the masters for some paths; `read_alone` reads one file and raises what is wrong with it."""
+
+    reader: ReplicaReader
+    locate: Locate
+    read_alone: Callable[[str], bytes]
+
+    def run(self, paths: Iterable[str]) -> Iterator[tuple[str, Content]]:
+        """Yield each path, in order, with its content or with the error that there was."""
+        silent = SilentServers()
+        for named, page in located_pages(self.locate, paths):
+            told = {file.path: file for file in page.files}
+            holders = _holders(page)
+            for some in _slices(named, told):
+                found = self._contents(some, page, told, holders, silent)
+                yield from ((path, found[path]) for path in some)
+
+    def _contents(
+        self,
+        paths: Sequence[str],
+        page: LocateManyReply,
+        told: dict[str, LocatedFile],
+        holders: dict[str, frozenset[ServerId]],
+        silent: SilentServers,
+    ) -> dict[str, Content]:
+        packed = [
+            UnpackItem(told[path], path, Path())
+            for path in dict.fromkeys(paths)
+            if path in told and is_packable(told[path])
+        ]
+        found: dict[str, Content] = {item.path: b"" for item in packed}
+        cancellation = Cancellation()
+
+        def read_alone(some: Iterable[str]) -> dict[str, Content]:
+            contents: dict[str, Content] = {}
+            for path in some:
+                try:
+                    with silent.heeded(path, holders.get(path, NOBODY)):
+                        contents[path] = self.read_alone(path)
+                except DfsError as error:
+                    contents[path] = error
+            return contents
+
+        def read_packed(run: Run) -> dict[str, Content]:
+            first = run.items[0].path
+            try:
+                silent.check(first, holders[first])
+                data = read_run(self.reader, page, run, cancellation)
+            except DfsError as error:
+                log.warning("run_not_read", path=first, code=error.code, reason=error.message)
+                return read_alone(item.path for item in run.items)
+            return {item.path: _part(data, item.file, run.start) for item in run.items}
+
+        runs = plan_runs(packed, [chunk.length for chunk in page.chunks])
+        works: list[Callable[[], dict[str, Content]]] = [partial(read_packed, run) for run in runs]
+        works += [partial(read_alone, [path]) for path in dict.fromkeys(paths) if path not in found]
+        for some in in_order(lambda work: work(), works, cancellation, workers=READS_AT_ONCE, window=2 * READS_AT_ONCE):
+            found |= some
+        return found
+
+
+def _holders(page: LocateManyReply) -> dict[str, frozenset[ServerId]]:
+    """Return who has each file that is in one chunk; of others nobody can say whose silence an error tells of."""
+    holders = holders_of(page)
+    return {file.path: holders[file.extents[0].chunk] for file in page.files if len(file.extents) == 1}
+
+
+def _part(data: memoryview, file: LocatedFile, start: int) -> bytes:
+    """Return a file's content out of the run that begins with chunk byte `start`."""
+    offset = file.extents[0].offset - start
+    return bytes(data[offset : offset + file.size])
+
+
+def _batches(paths: Iterable[str]) -> Iterator[list[str]]:
+    """Yield as many paths at a time as one question may name."""
+    batch: list[str] = []
+    size = 0
+    for path in paths:
+        if batch and (len(batch) == LOCATE_FILES_MAX or size + len(path) > PATHS_SIZE_MAX):
+            yield batch
+            batch, size = [], 0
+        batch.append(path)
+        size += len(path)
+    if batch:
+        yield batch
+
+
+def _slices(paths: Sequence[str], told: dict[str, LocatedFile]) -> Iterator[list[str]]:
+    """Yield the paths in runs whose contents may be held at a time."""
+    some: list[str] = []
+    size = 0
+    for path in paths:
+        length = told[path].size if path in told else 0
+        if some and size + length > HELD_SIZE_MAX:
+            yield some
+            some, size = [], 0
+        some.append(path)
+        size += length
+    if some:
+        yield some
+
+
+@dataclass(frozen=True, slots=True)
+class ManyFetcher:
+    """Brings files to their places in `local`; those that are not small come by `get`, one after the other."""
+
+    reader: ReplicaReader
+    locate: Locate
+    get: Callable[[str, Path], object]
+    local: Mapping[str, Path]
+    fetched: Callable[[str, Path], None] | None
+    errors: list[DfsError] = field(default_factory=list)
+    alone: SimpleQueue[str] = field(default_factory=SimpleQueue)
+    holders: dict[str, frozenset[ServerId]] = field(default_factory=dict)  # of those in one chunk
+    silent: SilentServers = field(default_factory=SilentServers)
+
+    def run(self, *, overwrite: bool) -> None:
+        """Fetch all; raise the first error when all others are there."""
+        events = UnpackEvents(
+            fetched=lambda item: self._tell(item.path),
+            failed=lambda _, error: self.errors.append(error),
+            left_over=lambda item: self.alone.put(item.path),
+        )
+        Unpacker(self.reader, events, overwrite=overwrite).run(self._pages())
+        while not self.alone.empty():
+            self._fetch_alone(self.alone.get())
+        if self.errors:
+            raise self.errors[0]
+
+    def _pages(self) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
+        for named, page in located_pages(self.locate, self.local):
+            packable = (file for file in page.files if is_packable(file) and not is_special(self.local[file.path]))
+            packed = {file.path: file for file in packable}
+            self.holders.update(_holders(page))
+            for path in named:
+                if path not in packed:
+                    self.alone.put(path)
+            yield page, [UnpackItem(file, path, self.local[path]) for path, file in packed.items()]
+
+    def _fetch_alone(self, path: str) -> None:
+        target = self.local[path]
+        try:
+            try:
+                with self.silent.heeded(path, self.holders.get(path, NOBODY)):
+                    self.get(path, target)
+            except IsADirectory as error:
+                if error.filename == str(target):  # the local one: no file can be there
+                    raise
+                target.mkdir(exist_ok=True)
+        except DfsError as error:
+            self.errors.append(error)
+            return
+        except OSError as error:
+            self.errors.append(local_error(error, "make", target))
+            return
+        self._tell(path)
+
+    def _tell(self, path: str) -> None:
+        if self.fetched is not None:
+            self.fetched(path, self.local[path])

@@ -1,0 +1,330 @@
+"""What is read of one chunk, how it is asked for, and how it is known to be right.
+
+A read counts what it has: another replica goes on where one failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from dfs.checksum import (
+    BLOCK_SIZE,
+    CRC_SIZE,
+    EDGES_SIZE,
+    Buffer,
+    block_count,
+    combine_blocks,
+    covering,
+    crc32c,
+    first_bad_block,
+    first_bad_cut,
+)
+from dfs.client.parallel import Cancellation
+from dfs.client.plan import ReadPlan
+from dfs.client.read.local_replicas import LocalReplica
+from dfs.clock import NOW, Deadline
+from dfs.errors import ChunkCorrupt, DfsError, ProtocolError, StaleReplica
+from dfs.ids import id_text
+from dfs.net import messages as m
+from dfs.net.blocking import Channel, expect
+from dfs.net.parts import LocatedExtent, ServerInfo
+
+PIECE_SIZE = 1024 * 1024  # bytes received and verified at a time: the measured optimum, and it bounds memory
+LOCAL_PIECE_SIZE = 256 * 1024  # the same of an open file: verified while the processor's cache still has it
+
+
+def inline_content(extent: LocatedExtent) -> memoryview:
+    """Return the bytes that came with the place of an inline chunk; raise `ChunkCorrupt` when they are wrong."""
+    if len(extent.content) != extent.chunk_length or crc32c(extent.content) != extent.chunk_crc:
+        handle = id_text(extent.handle)
+        text = (
+            f"the masters sent wrong bytes of chunk {handle}; if it stays so, let another one lead: the memory of this"
+        )
+        raise ChunkCorrupt(f"{text} one may be damaged", handle=handle)
+    return memoryview(extent.content)
+
+
+class IntoMemory:
+    """Destination: all blocks in one buffer, whose first byte is chunk byte `start`."""
+
+    def __init__(self, start: int, data: memoryview) -> None:
+        self._start = start
+        self._data = data
+
+    def window(self, position: int, size: int) -> memoryview:
+        """Return the memory for the next bytes."""
+        return self._data[position - self._start : position - self._start + size]
+
+    def accept(self, position: int, data: memoryview) -> None:
+        """Take verified bytes, in order: they are in place."""
+
+
+class InPieces:
+    """Destination: `take` gets the wanted bytes piece by piece, each valid until the next, and their file offset."""
+
+    def __init__(self, plan: ReadPlan, take: Callable[[memoryview, int], None]) -> None:
+        self._plan = plan
+        self._take = take
+        self._buffer = memoryview(bytearray(min(PIECE_SIZE, plan.block_length)))
+
+    def window(self, position: int, size: int) -> memoryview:  # noqa: ARG002 - the buffer is used again
+        return self._buffer[:size]
+
+    def accept(self, position: int, data: memoryview) -> None:
+        skip, length, offset = self._plan.wanted(position, len(data))
+        self._take(data[skip : skip + length], offset)
+
+
+class Asked(NamedTuple):
+    """A request that was sent to a server, at `at_s` of time.monotonic(). `error`: what came of it, if anything did."""
+
+    server: ServerInfo
+    channel: Channel
+    at_s: float
+    error: DfsError | None = None
+
+
+def check_chunk(extent: LocatedExtent, address: str, length: int, crc: int) -> None:
+    """Raise unless a replica is of the chunk that the map knows."""
+    if length == extent.chunk_length and crc == extent.chunk_crc:
+        return
+    name = f"the replica of chunk {id_text(extent.handle)} at {address}"
+    if length != extent.chunk_length:
+        raise StaleReplica(f"{name} has {length} bytes, the chunk map says {extent.chunk_length}")
+    raise StaleReplica(f"{name} has CRC {crc:08x}, the chunk map says {extent.chunk_crc:08x}")
+
+
+def check_sums(extent: LocatedExtent, address: str, checksums: Buffer) -> None:
+    """Raise unless the checksums of all blocks add up to that of the chunk."""
+    if combine_blocks(checksums, extent.chunk_length) != extent.chunk_crc:
+        raise StaleReplica(
+            f"the replica of chunk {id_text(extent.handle)} at {address} has block checksums that do not add up to "
+            "that of the chunk map"
+        )
+
+
+def check_range(extent: LocatedExtent, address: str, offset: int, data: memoryview, reply: m.ReadRangesReply) -> None:
+    """Raise unless a reply to a request for one range is of the chunk, and `data` are its bytes at `offset`."""
+    if reply.chunk_length != extent.chunk_length or reply.chunk_crc != extent.chunk_crc:
+        check_chunk(extent, address, reply.chunk_length, reply.chunk_crc)
+    if len(data) == extent.chunk_length and crc32c(data) == extent.chunk_crc:
+        return  # the checksums of its blocks would only tell which of them is wrong
+    if len(reply.edges) != EDGES_SIZE:
+        raise _unasked(address, len(data), len(data))
+    bad = first_bad_cut(data, offset, extent.chunk_length, reply.checksums, reply.edges)
+    if bad is not None:
+        raise corrupt(extent, address, offset - offset % BLOCK_SIZE + bad * BLOCK_SIZE)
+    if len(data) == extent.chunk_length:
+        check_sums(extent, address, reply.checksums)
+
+
+def check_blocks(
+    extent: LocatedExtent, address: str, span: tuple[int, int], reply: m.ReadChunkReply, payload_size: int
+) -> None:
+    """Raise unless a reply announces exactly the blocks [start, end) that were asked for."""
+    check_chunk(extent, address, reply.chunk_length, reply.chunk_crc)
+    size = span[1] - span[0]
+    if payload_size != size or len(reply.checksums) != block_count(size) * CRC_SIZE:
+        raise _unasked(address, size, payload_size)
+    if size == extent.chunk_length:
+        check_sums(extent, address, reply.checksums)
+
+
+def _unasked(address: str, size: int, payload_size: int) -> ProtocolError:
+    return ProtocolError(f"{address} answered a read of {size} bytes with {payload_size}")
+
+
+def corrupt(extent: LocatedExtent, address: str, position: int) -> ChunkCorrupt:
+    handle = id_text(extent.handle)
+    return ChunkCorrupt(
+        f"bytes at {position} of chunk {handle} from {address} do not match their checksum",
+        handle=handle,
+        server=address,
+    )
+
+
+class _ChunkRead:
+    """How far a read has come, and what went wrong on the way. `server` is who was asked last."""
+
+    stall_s = 0.0  # a server that gives nothing for so long is left for another one
+    deadline = NOW  # for the next byte to come, from whichever server
+
+    def __init__(self, plan: ReadPlan, cancellation: Cancellation, asked: Asked | None = None) -> None:
+        self.asked = asked  # the first request, until it is taken over
+        self.plan = plan
+        self.extent: LocatedExtent = plan.extent  # with the present token
+        self.replicas = plan.replicas  # as the masters know them at present
+        self.cancellation = cancellation
+        self.server: ServerInfo | None = None
+        self.reasons: dict[str, str] = {}  # server -> its last failure
+        self.verified: set[str] = set()  # addresses told to check themselves
+        self.last_error: DfsError | None = None
+
+    @property
+    def is_hole(self) -> bool:
+        """Whether the bytes are zeros that no server has."""
+        return not any(self.extent.handle)
+
+
+class BlockReading(_ChunkRead):
+    """The blocks of a plan, in order, to a destination."""
+
+    def __init__(
+        self,
+        plan: ReadPlan,
+        cancellation: Cancellation,
+        destination: IntoMemory | InPieces,
+        asked: Asked | None = None,
+    ) -> None:
+        """`asked`: somebody who was asked for all blocks already."""
+        super().__init__(plan, cancellation, asked)
+        self._destination = destination
+        self._position = plan.block_offset
+
+    @property
+    def left(self) -> int:
+        """How many bytes are still to come."""
+        return self.plan.block_end - self._position
+
+    def request(self) -> m.ReadChunk:
+        """Return what asks a chunk server for what is still to come, or for the next part of it."""
+        return m.ReadChunk(self.extent.handle, self.extent.token, self._position, self.left)
+
+    def receive(self, channel: Channel) -> None:
+        """Take the answer to `request`; each verified piece counts, also when a later one fails."""
+        start, end = self._position, self.plan.block_end
+        received = channel.receive(Deadline.after(self.stall_s))
+        reply = expect(received.message, m.ReadChunkReply)
+        check_blocks(self.extent, channel.address, (start, end), reply, received.payload_size)
+        while self._position < end:
+            self.cancellation.check()
+            position = self._position
+            size = min(PIECE_SIZE, end - position)
+            view = self._destination.window(position, size)
+            channel.receive_into(view, Deadline.after(self.stall_s))
+            first = (position - start) // BLOCK_SIZE * CRC_SIZE
+            bad = first_bad_block(view, reply.checksums[first : first + block_count(size) * CRC_SIZE])
+            if bad is not None:
+                raise corrupt(self.extent, channel.address, position + bad * BLOCK_SIZE)
+            self._destination.accept(position, view)
+            self._position += size
+
+    def read_inline(self) -> None:
+        """Take all from the bytes of an inline chunk."""
+        position, end = self._position, self.plan.block_end
+        view = self._destination.window(position, end - position)
+        view[:] = inline_content(self.extent)[position:end]
+        self._destination.accept(position, view)
+        self._position = end
+
+    def read_local(self, replica: LocalReplica) -> None:
+        """Take what is in memory, up to the first block that is not; raise `ChunkCorrupt`."""
+        end = self.plan.block_end
+        while self._position < end:
+            self.cancellation.check()
+            view = self._destination.window(self._position, min(PIECE_SIZE, end - self._position))
+            got = 0
+            while got < len(view) and replica.read(self._position + got, view[got : got + LOCAL_PIECE_SIZE]):
+                got = min(len(view), got + LOCAL_PIECE_SIZE)
+            if got:
+                self._destination.accept(self._position, view[:got])
+                self._position += got
+            if got < len(view):
+                return
+
+    def read_zeros(self) -> None:
+        while self.left:
+            self.cancellation.check()
+            view = self._destination.window(self._position, min(PIECE_SIZE, self.left))
+            view[:] = bytes(len(view))
+            self._destination.accept(self._position, view)
+            self._position += len(view)
+
+
+class Slice(NamedTuple):
+    """Bytes from `offset` of a chunk on, and the memory that they go to, which tells how many."""
+
+    offset: int
+    view: memoryview
+
+
+class RangeReading(_ChunkRead):
+    """Cut ranges of one chunk, each of at most RANGES_SIZE_MAX bytes."""
+
+    def __init__(
+        self, plan: ReadPlan, cancellation: Cancellation, cuts: Sequence[Slice], asked: Asked | None = None
+    ) -> None:
+        """`asked`: somebody who was asked for the cuts already, which are one then."""
+        super().__init__(plan, cancellation, asked)
+        self._cuts = cuts
+        self._done = 0
+
+    @property
+    def left(self) -> int:
+        return sum(len(cut.view) for cut in self._cuts[self._done :])
+
+    def _next(self) -> Sequence[Slice]:
+        """Return the cuts that one request may ask for."""
+        stop, size = self._done, 0
+        while stop < len(self._cuts) and stop - self._done < m.RANGES_MAX:
+            size += len(self._cuts[stop].view)
+            if size > m.RANGES_SIZE_MAX:
+                break
+            stop += 1
+        return self._cuts[self._done : stop]
+
+    def request(self) -> m.ReadRanges:
+        cuts = self._next()
+        offsets, lengths = tuple(cut.offset for cut in cuts), tuple(len(cut.view) for cut in cuts)
+        return m.ReadRanges(self.extent.handle, self.extent.token, offsets, lengths)
+
+    def receive(self, channel: Channel) -> None:
+        deadline = Deadline.after(self.stall_s)
+        received = channel.receive(deadline)
+        reply = expect(received.message, m.ReadRangesReply)
+        cuts, length = self._next(), self.extent.chunk_length
+        size = sum(len(cut.view) for cut in cuts)
+        check_chunk(self.extent, channel.address, reply.chunk_length, reply.chunk_crc)
+        if received.payload_size != size or len(reply.edges) != len(cuts) * EDGES_SIZE:
+            raise _unasked(channel.address, size, received.payload_size)
+        data = cuts[0].view if len(cuts) == 1 else memoryview(bytearray(size))
+        channel.receive_into(data, deadline)
+        position = listed = 0
+        for number, cut in enumerate(cuts):
+            if len(cuts) > 1:
+                cut.view[:] = data[position : position + len(cut.view)]
+                position += len(cut.view)
+            start, end = covering(cut.offset, len(cut.view), length)
+            stop = listed + block_count(end - start) * CRC_SIZE
+            edges = reply.edges[number * EDGES_SIZE : (number + 1) * EDGES_SIZE]
+            of_cut = m.ReadRangesReply(reply.chunk_length, reply.chunk_crc, reply.checksums[listed:stop], edges)
+            check_range(self.extent, channel.address, cut.offset, cut.view, of_cut)
+            listed = stop
+            self._done += 1
+
+    def read_inline(self) -> None:
+        content = inline_content(self.extent)
+        for cut in self._cuts[self._done :]:
+            cut.view[:] = content[cut.offset : cut.offset + len(cut.view)]
+            self._done += 1
+
+    def read_local(self, replica: LocalReplica) -> None:
+        for cut in self._cuts[self._done :]:
+            self.cancellation.check()
+            start, end = covering(cut.offset, len(cut.view), self.extent.chunk_length)
+            is_whole = end - start == len(cut.view)
+            blocks = cut.view if is_whole else memoryview(bytearray(end - start))
+            if not replica.read(start, blocks):
+                return
+            if not is_whole:
+                cut.view[:] = blocks[cut.offset - start : cut.offset - start + len(cut.view)]
+            self._done += 1
+
+    def read_zeros(self) -> None:
+        for cut in self._cuts[self._done :]:
+            cut.view[:] = bytes(len(cut.view))
+            self._done += 1
+
+
+ChunkRead = BlockReading | RangeReading  # both have the same calls

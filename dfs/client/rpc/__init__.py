@@ -1,0 +1,1 @@
+"""Cluster discovery, connection pooling and requests to the masters."""

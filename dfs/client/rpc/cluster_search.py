@@ -1,0 +1,81 @@
+"""Which cluster is meant when nobody names one: the same for the command line and for `DfsClient.connect`.
+
+In this order: a cluster.ini that is named, that of DFS_CONFIG, that of the current folder, the user's settings (a
+cluster.ini, or masters with a secret), and the one that this machine has for all its users.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from dfs import config as configuration
+from dfs.client.settings import Settings
+from dfs.errors import ConfigError
+
+if TYPE_CHECKING:
+    from dfs.client.rpc.connections import ClusterAccess
+
+TIMEOUT_S: Final = 30.0  # of a call, where no cluster.ini says another
+NO_CLUSTER: Final = (
+    "no cluster is known; start one on this machine with `dfs up`, or name one with --config FILE, DFS_CONFIG,"
+    " a cluster.ini in this folder, or `dfs config config FILE`"
+)
+
+
+def find_config(named: str | None, environ: Mapping[str, str], settings: Settings) -> Path | None:
+    """Return the cluster.ini to use, `None` when there is none, or the settings name the masters."""
+    try:
+        here = Path.cwd()
+    except FileNotFoundError:
+        raise ConfigError("the current folder does not exist any more; change to another one") from None
+    found = configuration.find_config(named, environ, here)
+    if found is None and settings.config:
+        return Path(settings.config).expanduser()
+    if found is None and not settings.masters:
+        return system_config()
+    return found
+
+
+def system_config() -> Path | None:
+    """Return the cluster.ini of this machine, if there is one that this user may read."""
+    path = configuration.SYSTEM_CONFIG
+    return path if os.access(path, os.R_OK) else None
+
+
+def way_to_own_cluster(named: str | None, environ: Mapping[str, str], settings: Settings) -> str:
+    """Return what to tell who reaches nobody where the settings lead elsewhere than to this machine's own cluster."""
+    own = system_config()
+    if own is None or configuration.find_config(named, environ, Path.cwd()) or find_config(None, {}, settings) == own:
+        return ""
+    key = "config" if settings.config else "masters"
+    meant = settings.config or "these masters"
+    return f"your settings name {meant}; for this machine's own cluster ({own}): dfs config --unset {key}"
+
+
+def no_cluster() -> ConfigError:
+    """Return the error that says how to get a cluster."""
+    folder = configuration.SYSTEM_CONFIG.parent
+    is_closed = folder.is_dir() and not os.access(folder, os.X_OK)
+    more = f"; this machine has one in {folder}, which only its owner and group may read" if is_closed else ""
+    return ConfigError(f"{NO_CLUSTER}{more}")
+
+
+def find_access(config: Path | None, settings: Settings, settings_path: Path) -> tuple[ClusterAccess, float]:
+    """Return the way to the cluster that `find_config` found, or that the settings name, and its default timeout."""
+    from dfs.client.rpc.connections import ClusterAccess  # noqa: PLC0415 - who only looks for the file needs no network
+
+    if config is not None:
+        found = configuration.load_config(config)
+        return ClusterAccess.from_config(found), found.client_timeout_s
+    if settings.masters and settings.cluster and settings.secret_file:
+        secret_file = Path(settings.secret_file).expanduser()
+        return ClusterAccess(settings.cluster, settings.masters, secret_file), TIMEOUT_S
+    if settings.masters or settings.cluster or settings.secret_file:
+        raise ConfigError(
+            f"the settings `masters`, `cluster` and `secret_file` belong together and not all are set in"
+            f" {settings_path}; set them with `dfs config KEY VALUE`, or use --config FILE"
+        )
+    raise no_cluster()

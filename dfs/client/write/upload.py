@@ -1,0 +1,395 @@
+"""From local bytes to a file: store chunks, in parallel and again where a chain failed, then commit them at once.
+
+An upload that stops before its commit leaves garbage that the masters collect (dfs.client.write.allocation).
+"""
+
+from __future__ import annotations
+
+import io
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from dfs import errors, paths
+from dfs.checksum import BLOCK_SIZE, crc32c
+from dfs.client.local_files import PIECE_SIZE, SourceFile, StreamChunk, open_source
+from dfs.client.parallel import Cancellation, Meter, in_order
+from dfs.client.plan import backoff_s, split_source
+from dfs.client.rpc.masters import Caller, Calls, Masters
+from dfs.client.write.allocation import Allocator, ChunkReserve
+from dfs.client.write.chunks import ChunkNotWritten, ChunkSource, ChunkWriter, sync_s
+from dfs.clock import draw
+from dfs.ids import ChunkHandle, ServerId, SessionId
+from dfs.log import get_logger
+from dfs.net import messages as m
+from dfs.net.parts import CallId, FileStatus, Kind, NewChunk, NewExtent, PackedFile
+
+T = TypeVar("T", bound=m.Message)
+Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # what makes stored chunks a part of a file
+NO_CALL = CallId(SessionId(b""), 0, 0)  # of a commit that is not sent yet
+CHUNK_TRIES_MIN = 6  # chains tried for one chunk
+RESTART_S = 10.0  # in which chunk servers that all refuse may have been started again
+GIVEN_UP = "given_up"  # the detail of a conflict: the masters no longer waited for the commit
+INLINE = "inline"  # the detail of a refusal: the masters take no more chunks with commits
+CHECK_FIRST_SIZE = 1024 * 1024  # bytes; before storing more than that it is asked whether the name may be taken
+
+log = get_logger(__name__)
+
+
+class Part(ChunkSource, Protocol):
+    """A chunk in the making, and its place in the file."""
+
+    @property
+    def offset(self) -> int: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """One chunk of a source that is there."""
+
+    offset: int
+    length: int
+    pieces: Callable[[], Iterator[memoryview]]
+
+
+class Upload(Caller):
+    """Stores sources. Thread-safe; holds nothing between calls but the reserve of chunks."""
+
+    def __init__(
+        self,
+        masters: Masters,
+        calls: Calls,
+        timeout_s: float,
+        writer: ChunkWriter,
+        reserve: ChunkReserve,
+        parallel: int,
+    ) -> None:
+        super().__init__(masters, calls, timeout_s)
+        self._writer = writer
+        self._reserve = reserve
+        self._parallel = min(2, parallel)  # chunks at once; each is sent to several servers
+
+    def store(
+        self,
+        source: Path | BinaryIO,
+        commit: Commit,
+        replication: int,
+        progress: Callable[[int], None] | None = None,
+        *,
+        is_looked_up: bool = False,
+    ) -> FileStatus:
+        """Store a source in new chunks, then commit them by `commit`, which lacks only them; a file once more when the
+        masters gave them up. `is_looked_up`: a moment ago the name was free, or that of a file to replace."""
+        meter = Meter(progress)
+        if (content := _small(source, self._reserve.inline_size_max(replication))) is not None:  # as most often
+            meter.advance(len(content))
+            return self.finish(commit, (_inline_chunk(content),))
+        if isinstance(commit, m.AppendExtents):
+            replication = self._goal(commit)
+
+        def check(size: int) -> None:
+            self._check(commit, size, replication, is_looked_up=is_looked_up)
+
+        for is_last in (False, True):
+            try:
+                with self._allocator(replication) as allocator:
+                    chunks = self._chunks(source, commit.path, allocator, check, meter)
+                    return self.finish(commit, chunks)
+            except errors.Conflict as error:  # this computer slept, or was cut off, for minutes
+                if is_last or GIVEN_UP not in error.details or not isinstance(source, Path) or not source.is_file():
+                    raise
+                log.warning("put_given_up", path=commit.path, effect="the bytes are stored again")
+                meter.restart()
+        raise AssertionError("the last round returns or raises")
+
+    def begin(self, commit: Commit, replication: int, size: int) -> Allocator:
+        """Return the source of chunks of a file that is written bit by bit; the caller ends it. Raise what the commit
+        of `size` bytes would raise by now."""
+        if isinstance(commit, m.AppendExtents):
+            replication = self._goal(commit)
+        self._check(commit, size, replication, is_looked_up=False)
+        return Allocator(self._reserve, replication, self._timeout_s)
+
+    def finish(self, commit: Commit, chunks: tuple[NewChunk, ...]) -> FileStatus:
+        """Make stored chunks the content that `commit` lacks."""
+        extents = tuple(NewExtent(index, 0, chunk.length) for index, chunk in enumerate(chunks))
+        return self._commit(replace(commit, extents=extents), chunks, m.StatReply).status
+
+    def store_files(
+        self,
+        data: memoryview,
+        files: Sequence[PackedFile],
+        replication: int,
+        cancellation: Cancellation,
+        *,
+        overwrite: bool,
+        parents: bool = False,
+    ) -> dict[int, errors.DfsError]:
+        """Store many small files that lie in `data` as one chunk; return what failed, by its place in `files`."""
+        chunks: tuple[NewChunk, ...] = ()
+        if data:
+            name = f"{files[0].path} and {len(files) - 1} more files"
+            chunks = (self.store_pack(data, name, replication, cancellation),)
+        commit = m.CommitMany(NO_CALL, (), tuple(files), replication, overwrite, parents)
+        reply = self._commit(commit, chunks, m.CommitManyReply)
+        return {failure.index: m.ErrorReply(failure.code, failure.text).error() for failure in reply.failures}
+
+    def finish_together(
+        self, chunks: tuple[NewChunk, ...], files: tuple[PackedFile, ...], replication: int, *, parents: bool
+    ) -> None:
+        """Make stored chunks the content of files, of all or of none."""
+        commit = m.CommitTogether(NO_CALL, (), files, replication, overwrite=True, parents=parents)
+        self._commit(commit, chunks, m.CommitManyReply)
+
+    def store_pack(self, data: memoryview, name: str, replication: int, cancellation: Cancellation) -> NewChunk:
+        """Store bytes as one chunk; `name` says in errors what they are."""
+        if len(data) <= self._reserve.inline_size_max(replication):
+            return _inline_chunk(bytes(data))
+
+        def pieces() -> Iterator[memoryview]:
+            return (data[start : start + PIECE_SIZE] for start in range(0, len(data), PIECE_SIZE))
+
+        with self._allocator(replication) as allocator:
+            return self.store_part(_Part(0, len(data), pieces), name, allocator, lambda _sent: None, cancellation)
+
+    def _store_refused(self, chunk: NewChunk, replication: int) -> NewChunk:
+        """Store a chunk on chunk servers that the masters did not take with its commit."""
+        part = _Part(0, chunk.length, lambda: iter((memoryview(chunk.content),)))
+        with self._allocator(replication) as allocator:
+            return self.store_part(
+                part, "a small file", allocator, lambda _sent: None, Cancellation(), may_be_inline=False
+            )
+
+    @contextmanager
+    def _allocator(self, replication: int) -> Iterator[Allocator]:
+        """Lend the source of chunks of one upload; what is stored when the block fails will never be committed."""
+        allocator = Allocator(self._reserve, replication, self._timeout_s)
+        try:
+            yield allocator
+        except BaseException:
+            allocator.end(is_abandoned=True)
+            raise
+        allocator.end(is_abandoned=False)
+
+    def _commit(
+        self, commit: Commit | m.CommitMany | m.CommitTogether, chunks: tuple[NewChunk, ...], reply: type[T]
+    ) -> T:
+        """Make chunks a part of files, exactly once; raise as the masters do. `commit` lacks only them."""
+        try:
+            return self._change(lambda call: replace(commit, call=call, chunks=chunks), reply)
+        except errors.Conflict:  # it may be that the chunks are too old by the masters' clock, which may have been set
+            self._reserve.forget()
+            raise
+        except errors.LimitExceeded as error:
+            if INLINE not in error.details:
+                raise
+        self._reserve.refuse_inline()
+        replication = self._goal(commit)
+        stored = (self._store_refused(chunk, replication) if chunk.content else chunk for chunk in chunks)
+        return self._commit(commit, tuple(stored), reply)
+
+    def _goal(self, commit: Commit | m.CommitMany | m.CommitTogether) -> int:
+        """Return how many servers are to have what a commit brings: of a file that is there as many as have the rest,
+        whatever this client's own files get. Else it would be lost with fewer of them."""
+        if not isinstance(commit, m.AppendExtents | m.WriteRange):
+            return commit.replication
+        path = commit.path
+        old = self._find(path) if isinstance(commit, m.AppendExtents) and commit.create else self._stat(path)
+        if old is not None and old.kind is Kind.DIRECTORY:
+            raise errors.IsADirectory(f"{path!r} is a directory; only files can be appended to").about(path)
+        return 0 if old is None else old.replication
+
+    # --- the chunks ---------------------------------------------------------------------------------------
+
+    def _chunks(
+        self, source: Path | BinaryIO, path: str, allocator: Allocator, check: Callable[[int], None], meter: Meter
+    ) -> tuple[NewChunk, ...]:
+        """Store all bytes of a source in new chunks; return them in order."""
+        cancellation = Cancellation()
+
+        def store(part: _Part) -> NewChunk:
+            return self.store_part(part, path, allocator, meter.part(), cancellation)
+
+        with open_source(source) as opened:
+            if isinstance(opened, SourceFile):
+                if opened.size > CHECK_FIRST_SIZE:
+                    check(opened.size)
+                parts, window = _file_parts(opened, allocator, path), 2 * self._parallel
+            else:  # its chunks are kept in memory: no more of them than are being sent
+                parts, window = _stream_parts(opened, allocator, path, check), self._parallel
+            chunks = tuple(in_order(store, parts, cancellation, workers=self._parallel, window=window))
+            if isinstance(opened, SourceFile):
+                opened.check_unchanged()
+        allocator.check_commit_time()
+        return chunks
+
+    def store_part(
+        self,
+        part: Part,
+        path: str,
+        allocator: Allocator,
+        reached: Callable[[int], None],
+        cancellation: Cancellation,
+        *,
+        may_be_inline: bool = True,
+    ) -> NewChunk:
+        """Store one chunk, under a new handle and on other servers for each try; a small one goes with its commit.
+
+        Give up when nothing was sent for `timeout_s` in all tries together, and the time that disks may take; earlier
+        when all servers refuse.
+        """
+        if may_be_inline and part.length <= allocator.inline_size_max:
+            (content,) = map(bytes, part.pieces())
+            reached(part.length)
+            return _inline_chunk(content)
+        failed: dict[ServerId, None] = {}
+        stories: list[str] = []
+        still_s = advanced_s = 0.0
+        began_s = time.monotonic()
+
+        def advanced(position: int) -> None:
+            nonlocal advanced_s
+            advanced_s = time.monotonic()
+            reached(position)
+
+        while True:
+            cancellation.check()
+            advanced_s = time.monotonic()
+            target = allocator.take(failed)
+            allocator.keep(part.length)
+            try:
+                return self._writer.write(target, part, advanced, cancellation)
+            except ChunkNotWritten as failure:
+                failed.update((server.server_id, None) for server in failure.failed)
+                stories.append(f"try {len(stories) + 1}: {failure.error.message}")
+                if failure.error.retry is errors.Retry.NEVER:
+                    raise failure.error from None
+            still_s += time.monotonic() - advanced_s
+            is_refused = time.monotonic() - began_s >= min(RESTART_S, self._timeout_s)
+            is_refused &= len(stories) >= CHUNK_TRIES_MIN
+            if is_refused or still_s >= self._timeout_s + sync_s(part.length):
+                told = "; ".join(stories[:CHUNK_TRIES_MIN])
+                raise errors.ChainBroken(
+                    f"bytes {part.offset} to {part.offset + part.length} of {path!r} could not be stored on any chain "
+                    f"of chunk servers ({told}); see `dfs status` for servers that are down or full"
+                )
+            time.sleep(backoff_s(len(stories), draw()))
+
+    # --- asking before storing much -------------------------------------------------------------------------
+
+    def _check(self, commit: Commit, size: int, replication: int, *, is_looked_up: bool) -> None:
+        """Raise what the commit of so many bytes would raise; it still has the last word."""
+        path, growth, parents = commit.path, size * max(1, replication), False
+        match commit:
+            case m.CommitFile():
+                parents = commit.parents
+                old = None if is_looked_up else self._find(path)
+                if old is not None and old.kind is Kind.DIRECTORY:
+                    raise errors.IsADirectory(f"{path!r} is a directory; give the name of a file in it").about(path)
+                if old is not None and not commit.overwrite:
+                    raise errors.AlreadyExists(
+                        f"{path!r} exists already; allow overwriting, or choose another name"
+                    ).about(path)
+                growth -= old.stored_size if old else 0
+            case m.WriteRange():
+                old = self._stat(path)
+                if old.kind is Kind.DIRECTORY:
+                    raise errors.IsADirectory(f"{path!r} is a directory; only files can be written to").about(path)
+                growth -= (old.size - commit.offset) * replication  # so much lies over old bytes
+        try:
+            self._check_quota(path, growth, parents=parents)
+        except errors.QuotaExceeded:
+            if not is_looked_up:
+                raise
+            # what is replaced gives its space back: look how much that is
+            self._check(commit, size, replication, is_looked_up=False)
+
+    def _check_quota(self, path: str, growth: int, *, parents: bool = False) -> None:
+        """Raise `QuotaExceeded` when so many more stored bytes cannot fit, before they travel in vain; `NotFound`
+        when the directory is missing, unless `parents` will make it."""
+        if growth <= 0:
+            return
+        try:
+            reply = self._ask(m.ListQuotas(paths.parent(path), "", is_effective=True), m.ListQuotasReply)
+        except errors.NotFound:
+            if parents:
+                return
+            raise
+        for quota in reply.entries:
+            if 0 < quota.stored_size < quota.stored_size_used + growth:
+                raise errors.QuotaExceeded(
+                    f"the quota of {quota.path!r} is {quota.stored_size} bytes with all replicas; "
+                    f"{quota.stored_size_used} are used, {growth} more are wanted for {path!r}. Remove some files, or "
+                    f"have the quota raised: dfs quota set --bytes SIZE {quota.path!r}",
+                    directory=quota.path,
+                )
+
+    def _find(self, path: str) -> FileStatus | None:
+        try:
+            return self._stat(path)
+        except errors.NotFound:
+            return None
+
+    def _stat(self, path: str) -> FileStatus:
+        return self._ask(m.Stat(path), m.StatReply).status
+
+
+def _small(source: Path | BinaryIO, size_max: int) -> bytes | None:
+    """Return what is left of a source in memory that has no more than `size_max` bytes; None: it is another one."""
+    if not size_max or type(source) is not io.BytesIO:
+        return None
+    start, end = source.tell(), source.seek(0, io.SEEK_END)
+    source.seek(start)
+    return source.read() if 0 < end - start <= size_max else None
+
+
+def _inline_chunk(content: bytes) -> NewChunk:
+    """Return a chunk that goes with its commit."""
+    return NewChunk(ChunkHandle(b""), len(content), crc32c(content), (), content)
+
+
+def _file_parts(file: SourceFile, allocator: Allocator, path: str) -> Iterator[_Part]:
+    if not file.size:
+        return
+    chunk_size = allocator.chunk_size()
+    count = -(-file.size // chunk_size)
+    check_count(count, chunk_size, path)
+    allocator.expect(count)
+    for offset, length in split_source(file.size, chunk_size):
+        yield _Part(offset, length, partial(file.pieces, offset, length))
+
+
+def _stream_parts(stream: BinaryIO, allocator: Allocator, path: str, check: Callable[[int], None]) -> Iterator[_Part]:
+    """Yield the chunks of a stream as they come; a part's memory is free when nobody holds the part any more."""
+    index, offset, chunk_size = 0, 0, CHECK_FIRST_SIZE
+    while True:
+        chunk = StreamChunk()
+        if not index:  # an empty stream needs no chunk, a short one no question
+            if not chunk.fill(stream, BLOCK_SIZE):
+                return
+            chunk_size = allocator.chunk_size()
+            little = min(chunk_size, CHECK_FIRST_SIZE)
+            chunk.fill(stream, little)
+            if chunk.length == little:
+                check(little)
+        if not chunk.fill(stream, chunk_size):
+            return
+        check_count(index + 1, chunk_size, path)
+        yield _Part(offset, chunk.length, chunk.pieces)
+        if chunk.length < chunk_size:
+            return
+        index, offset = index + 1, offset + chunk.length
+
+
+def check_count(count: int, chunk_size: int, path: str) -> None:
+    if count > m.COMMIT_CHUNKS_MAX:
+        raise errors.LimitExceeded(
+            f"{path!r} would need more than {m.COMMIT_CHUNKS_MAX} chunks of {chunk_size} bytes in one call; store it "
+            "in parts"
+        )

@@ -1,0 +1,94 @@
+"""The command line as scripts know it: verbs with their options, and the shape of what --json prints."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, TypeAlias
+
+from tests.compat.commands import Commands, told
+
+Option: TypeAlias = list[Any]  # its spellings, whether it takes a value
+Shape: TypeAlias = Any  # keys and types of a JSON document; of an array what all its elements have
+
+
+def verb_options(dfs: Commands) -> dict[str, list[Option]]:
+    """Return every verb (and verb of a verb) with its options, as the help pages list them."""
+    listing = dfs.do("help").decode()
+    found = {"": list(_options(listing))}
+    waiting = [[verb] for verb in _verbs(listing)]
+    while waiting:
+        words = waiting.pop(0)
+        text = dfs.do(*words, "--help").decode()
+        found[" ".join(words)] = list(_options(text))
+        waiting += [[*words, verb] for verb in _verbs(text)]
+    return found
+
+
+def _sections(text: str) -> Iterator[tuple[str, str]]:
+    """Yield the indented lines of a help page, each with the heading above it."""
+    heading = ""
+    for line in text.splitlines():
+        if line and not line.startswith(" "):
+            heading = line
+        elif line:
+            yield heading, line
+
+
+def _verbs(text: str) -> list[str]:
+    return [
+        match[1]
+        for heading, line in _sections(text)
+        if heading.endswith(":") and heading not in ("Options:", "Exit codes:")
+        if (match := re.match(r"  ([a-z][a-z-]*)(  |$)", line))
+    ]
+
+
+def _options(text: str) -> Iterator[Option]:
+    for heading, line in _sections(text):
+        if heading == "Options:" and line.startswith("  -"):
+            words = re.split(r"\s{2,}", line.strip())[0]
+            spelling = r"(?:^|, )(-[\w-]+)"
+            yield [re.findall(spelling, words), bool(re.sub(spelling, "", words).strip())]
+
+
+def refused_options(dfs: Commands, options: dict[str, list[Option]]) -> list[str]:
+    """Tell which verbs refuse a spelling they knew; with --help at the end a verb only reads its options."""
+    found = []
+    for verb, known in options.items():
+        spelled = [(name, has_value) for spellings, has_value in known for name in spellings]
+        words = [word for name, has_value in spelled for word in ([name, "1"] if has_value else [name])]
+        done = dfs.run(*verb.split(), *(word for word in words if word not in ("--help", "--version")), "--help")
+        if done.returncode:
+            found.append(f"dfs {told(done)}")
+    return found
+
+
+def shape(value: Any) -> Shape:
+    if isinstance(value, dict):
+        return {key: shape(inner) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [_common([shape(inner) for inner in value])] if value else []
+    if value is None:
+        return "null"
+    return "truth" if isinstance(value, bool) else "number" if isinstance(value, int | float) else "text"
+
+
+def _common(shapes: list[Shape]) -> Shape:
+    first = shapes[0]
+    if all(isinstance(one, dict) for one in shapes):
+        return {key: _common([one[key] for one in shapes]) for key in first if all(key in one for one in shapes)}
+    return first if all(one == first for one in shapes) else "null"
+
+
+def lost_keys(before: Shape, after: Shape, where: str = "") -> list[str]:
+    """Tell which keys vanished or changed their type; a null and an empty array tell nothing."""
+    if before is None or "null" in (before, after) or [] in (before, after):
+        return []
+    if isinstance(before, dict) and isinstance(after, dict):
+        missing = [f"{where}.{key} vanished" for key in before if key not in after]
+        both = [key for key in before if key in after]
+        return missing + [line for key in both for line in lost_keys(before[key], after[key], f"{where}.{key}")]
+    if isinstance(before, list) and isinstance(after, list):
+        return lost_keys(before[0], after[0], f"{where}[]")
+    return [] if before == after else [f"{where} was {str(before)[:60]}, is {str(after)[:60]}"]

@@ -1,0 +1,137 @@
+"""A mounted folder whose server was killed: what it left in its holder's memory, and what the next one finds there.
+
+`dfs mount --restart` lets a later release begin with this memory, and with the command line of the holder. The kernel
+is played, so nothing is mounted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from dfs.client import ClusterAccess
+from dfs.config import ClusterConfig
+from dfs.mount import protocol as k
+from dfs.mount.cluster import MountClient
+from dfs.mount.daemon import Task
+from dfs.mount.folder import Folder
+from dfs.mount.holder import TRIAL, Held
+from dfs.mount.notes import Notes
+from dfs.mount.options import MountOptions
+from dfs.mount.records import make_memory
+from tests.compat.commands import ROOT
+
+HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
+RENAME = k.Rename("made-in-a-folder", k.ROOT, "moved-in-a-folder", 0)  # was done, and not answered
+UNANSWERED = 1 << 20  # its number
+LINE = b"noted, and not stored yet\n"
+SIZE = 6000  # bytes to which the file was cut then
+OWNER = 7  # of locks,
+LOCKS = ((10, 19, k.EXCLUSIVE), (100, 199, k.SHARED))  # which are of these bytes
+TASK, MEMORY = "mounted.json", "mounted.memory"
+
+
+class Server:
+    """One server of a folder. `left`: the memory that an earlier one left."""
+
+    def __init__(self, config: ClusterConfig, path: str, left: Path | None = None) -> None:
+        memory = make_memory()
+        if left is not None:
+            os.pwrite(memory, left.read_bytes(), 0)
+        self.notes = Notes(memory)
+        self.client = MountClient(ClusterAccess.from_config(config), timeout_s=30, notes=self.notes.calls)
+        self.folder = Folder(self.client, path, memory_size=1 << 26, notify=lambda _: None, notes=self.notes)
+        self._unique = 2 * UNANSWERED if left else 2
+
+    def ask(self, body: Any, node: int = k.ROOT, *, unique: int = 0, before: Callable[[], object] = bool) -> bytes:
+        """Answer a request of the kernel; `before` that, when it is done, something else happens."""
+        self._unique += 2
+        header = HEADER._replace(node=node, unique=unique or self._unique)
+        with self.folder.noting(header, body):
+            if unique & k.REPEATED:
+                self.folder.begin_again(header)
+            answer = self.folder.handlers[type(body)](header, body)
+            before()
+            return b"".join(answer)
+
+    def create(self, name: str) -> tuple[int, int]:
+        """Make a file; return its node and the open file."""
+        answer = self.ask(k.Create(name, os.O_RDWR | os.O_EXCL, 0o100640, 0))
+        return int.from_bytes(answer[:8], "little"), int.from_bytes(answer[-16:-8], "little")
+
+    def write(self, handle: int, data: bytes, offset: int) -> None:
+        self.ask(k.Write(handle, offset, memoryview(data), 0, 0))
+
+    def read(self, handle: int) -> bytes:
+        return self.ask(k.Read(handle, 0, 1 << 20))
+
+    def end(self) -> None:
+        """Be killed: commit nothing, unlock nothing."""
+        self.folder._feed.close()
+        self.client.lock_holder._held.clear()
+        self.folder._files._background.shutdown()
+        self.client.close()
+
+
+def leave_folder(config: ClusterConfig, path: str, target: Path, look: Callable[[], None]) -> dict[str, int]:
+    """Work in a folder until its server is killed, and write down what its holder has; return the file that is open.
+
+    `look` is called just before.
+    """
+    server = Server(config, path)
+    server.ask(k.MakeDirectory("made-in-a-folder", 0o750, 0))
+    node, handle = server.create("written-in-a-folder")
+
+    def look_and_leave() -> None:
+        look()
+        (target / MEMORY).write_bytes(server.notes.records._view[: server.notes.records._end])
+
+    for first, last, kind in LOCKS:
+        server.ask(k.SetLock(handle, OWNER, first, last, kind, 1, False, is_waiting=False), node)
+    server.write(handle, b"stored\n" * 1000, 0)
+    server.ask(k.Flush(handle))
+    server.write(handle, LINE, 700)
+    server.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, SIZE, 0, 0, 0, 0, 0), node)
+    server.ask(RENAME, unique=UNANSWERED, before=look_and_leave)
+    task = Task(server.client.access, path, Path("/nowhere"), MountOptions(), None)
+    (target / TASK).write_text(task.to_text(Held(3, 4, can_resend=True)))
+    server.end()
+    return {"node": node, "handle": handle}
+
+
+@contextlib.contextmanager
+def next_server(config: ClusterConfig, path: str, left: Path) -> Iterator[Server]:
+    """Run the server that follows; it keeps the locks of the one before."""
+    server = Server(config, path, left / MEMORY)
+    try:
+        yield server
+    finally:
+        server.end()
+
+
+def check_programs_go_on(server: Server, path: str, node: int, handle: int) -> None:
+    """Be the kernel and the programs that an earlier server left."""
+    expected = bytearray((b"stored\n" * 1000)[:SIZE])
+    expected[700 : 700 + len(LINE)] = LINE
+    assert server.read(handle) == expected, "what was written is there"
+    server.ask(RENAME, unique=UNANSWERED | k.REPEATED)  # it would fail if it was made again
+    for first, last, kind in LOCKS:
+        wanted = k.GetLock(handle, OWNER + 1, first, last, k.EXCLUSIVE, 2, False, is_waiting=False)
+        assert server.ask(wanted, node) == k.lock(first, last, kind, 1)
+    server.ask(k.Flush(handle, OWNER))
+    server.ask(k.Release(handle), node)
+    assert server.client.read_file(f"{path}/written-in-a-folder")[1] == expected, "and stored"
+
+
+def check_later_program_can_take_over(config: ClusterConfig, left: Path) -> None:
+    """Begin as `dfs mount --restart` lets the installed program begin: with the words of the one that ran."""
+    words = json.loads((left / TASK).read_text())
+    words["access"]["secret_file"] = str(config.secret_file)
+    command = [sys.executable, "-P", "-m", "dfs.mount.daemon", json.dumps(words), TRIAL]
+    subprocess.run(command, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True)

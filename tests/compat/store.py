@@ -1,0 +1,255 @@
+"""Store today's data for ever: `python tests/compat/store.py v2` makes tests/data/compat/stored-v2.tar.xz.
+
+Run it by hand, once for each release that changes a format on disk, with the code of that release. It fills a small
+cluster with some of everything and keeps two states: `killed` (all processes ended by kill -9 while idle; the journal
+has all since the beginning, records stand in open tails) and `clean` (a checkpoint, some journal after it, stopped in
+good order); an export; and what users saw of both. test_stored_data.py opens every archive that is there.
+"""
+
+from __future__ import annotations
+
+import json
+import lzma
+import random
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from dfs.client import ClusterAccess, DfsClient
+from dfs.config import load_config
+from dfs.testing.cluster import wait_until
+from tests.compat.clusters import give_free_ports, running
+from tests.compat.commands import ROOT, Commands
+from tests.compat.mounted import leave_folder
+from tests.compat.second_release import LOCKED, fill_with_news, go_on_with_news, lock_and_be_killed
+from tests.compat.survey import locks, survey
+
+CONFIG = """\
+[cluster]
+name = fixture
+secret_file = data/cluster.secret
+run_dir = run
+replication = 3
+chunk_size = 64 KiB
+disk_reserve = 1 MiB
+trash_keep = 3650 d
+"""
+MASTER = "\n[master:m{0}]\naddress = 127.0.0.1:{0}\nraft_address = 127.0.0.1:1{0}\ndata_dir = data/m{0}\n"
+SERVER = "\n[chunk:c{0}]\naddress = 127.0.0.1:2{0}\ndata_dirs = data/c{0}{1}\nrack = r{2}\n"
+FILTERS = [{"id": lzma.FILTER_LZMA2, "preset": 1, "dict_size": 64 << 20}]  # replicas are found to be the same
+ODD_NAMES = [
+    *("two words", " leading and trailing ", "-dash", "--help", "new\nline", "tab\tand\x1b[31mred", "back\\slash"),
+    *(
+        "quote'\"`$(x)",
+        "*",
+        "[a]?",
+        "ünïcödé",
+        "u\u0308 decomposed",
+        "日本語",
+        "🎉",
+        "..three",
+        ".hidden",
+        "~",
+        "#hash",
+    ),
+    *("%41", "x" * 255, "é" * 127, "\u202eright to left", "nbsp\u00a0", "con:trol\x01", '{json: "yes"}'),
+]
+DEEP = "/" + "/".join(["deep"] * 60)
+
+
+class Source:
+    """Local files to store; the same for every release."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def file(self, name: str, data: bytes) -> Path:
+        path = self.folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(data)
+        return path
+
+    def noise(self, name: str, seed: int, size: int) -> Path:
+        """A file of lines of 64 bytes, no two alike, that tell where they belong."""
+        draw = random.Random(seed)
+        lines = (b"%06d %010d %016x %s\n" % (seed, at, draw.getrandbits(64), b"." * 28) for at in range(0, size, 64))
+        return self.file(name, b"".join(lines)[:size])
+
+
+def store(archive: Path) -> None:
+    """Make an archive, which must not exist: what users stored does not change."""
+    if archive.exists():
+        raise SystemExit(f"{archive} exists, and what users stored does not change: name another version")
+    with tempfile.TemporaryDirectory(prefix="dfs-store-") as folder:
+        place, kept = Path(folder), Path(folder, "kept")
+        cluster_ini = place / "cluster.ini"
+        cluster_ini.write_text(cluster_text())
+        give_free_ports(cluster_ini)
+        head = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False)
+        expected: dict[str, object] = {"commit": head.stdout.strip()}
+        with Commands(cluster_ini) as dfs:
+            source = Source(place / "source")
+            with running(cluster_ini):
+                fill_with_small_chunks(dfs, source)
+            cluster_ini.write_text(re.sub("(?m)^chunk_size = .*$", "chunk_size = 512 KiB", cluster_ini.read_text()))
+            with running(cluster_ini):
+                fill(dfs, source, cluster_ini)
+                expected["killed"] = leave(dfs, cluster_ini, kept / "killed")
+            keep(place, kept / "killed")
+            with running(cluster_ini) as daemons:
+                go_on(dfs, cluster_ini)
+                expected["clean"] = leave(dfs, cluster_ini, kept / "clean")
+                dfs.do("admin", "export", kept / "exported.jsonl")
+                daemons.down()
+            keep(place, kept / "clean")
+        (kept / "expected.json").write_text(json.dumps(expected, indent=1, sort_keys=True))
+        pack(kept, archive)
+
+
+def cluster_text() -> str:
+    """Return the cluster.ini: three masters and five chunk servers, one of them with two disks."""
+    text = CONFIG + "".join(MASTER.format(number) for number in range(1, 4))
+    for number in range(1, 6):
+        text += SERVER.format(number, ", data/c1-second" if number == 1 else "", number % 2 + 1)
+    return text
+
+
+def leave(dfs: Commands, cluster_ini: Path, target: Path) -> dict[str, Any]:
+    """Let a mounted folder and some programs be killed that have locks; return what users see then."""
+    wait_until(lambda: not locks(dfs, dfs.json("find", "/")), 120, "earlier locks are free")
+    target.mkdir(parents=True)
+    base, seen = f"/{target.name}", {}
+    dfs.do("mkdir", base)
+    dfs.do("touch", *(f"{base}/{name}" for name in LOCKED))
+
+    def look() -> None:
+        seen.update(survey(dfs))
+        lock_and_be_killed(dfs, base)  # at last: the masters keep such locks for a minute
+        seen["locks"] = locks(dfs, dfs.json("find", base))
+
+    opened = leave_folder(load_config(cluster_ini), base, target, look)
+    return {**seen, "opened": opened}
+
+
+def fill_with_small_chunks(dfs: Commands, source: Source) -> None:
+    """Chunks of the smallest size, and the directories."""
+    dfs.do("mkdir", "-p", "/sizes", "/many", "/odd", "/logs", "/project/src", "/team", "/empty/in/empty", DEEP)
+    dfs.do("put", source.noise("small-chunks", 1, 700_001), "/sizes/small-chunks")
+
+
+def fill(dfs: Commands, source: Source, cluster_ini: Path) -> None:
+    """Some of everything."""
+    sizes = {"0": 0, "1": 1, "block": 65536, "block+1": 65537, "300K": 307_200, "chunk": 524_288, "3M": 3_000_001}
+    dfs.do(
+        "put", *(source.noise(f"size-{name}", 10 + n, size) for n, (name, size) in enumerate(sizes.items())), "/sizes"
+    )
+    for number in range(150):
+        source.noise(f"packed/{number % 5}/f{number:03}", 100 + number, 4096 if number % 7 else number)
+    dfs.do("put", "-r", "--preserve", source.folder / "packed", "/many")
+    dfs.do("rm", "-r", "--skip-trash", "/many/packed/4")  # a shared chunk with holes
+    for number, name in enumerate(ODD_NAMES):
+        source.file(f"odd/{name}/{name}" if number % 5 == 0 else f"odd/{name}", f"{number}\n".encode())
+    dfs.do("put", "-r", source.folder / "odd", "/odd")
+    dfs.do("put", "-", f"{DEEP}/bottom", stdin=b"at the bottom\n")
+    change_in_place(dfs, source, cluster_ini)
+    make_snapshots_quotas_and_trash(dfs, source)
+    dfs.do("admin", "decommission", "c5", "--wait")
+    append(dfs, "/logs/sealed", 0, 700)
+    dfs.do("admin", "tail", "/logs/sealed")
+    append(dfs, "/logs/both", 0, 300)
+    dfs.do("admin", "tail", "/logs/both")
+    append(dfs, "/logs/both", 300, 400)
+    append(dfs, "/logs/open", 0, 200)
+    fill_with_news(cluster_ini)
+
+
+def change_in_place(dfs: Commands, source: Source, cluster_ini: Path) -> None:
+    two = source.noise("two", 2, 20_000)
+    dfs.do("put", "--replication", "2", two, "/sizes/two-replicas")
+    dfs.do("cp", "/sizes/size-300K", "/sizes/one-replica")
+    dfs.do("setrep", "1", "/sizes/one-replica")
+    dfs.do("cp", "/sizes/size-3M", "/sizes/truncated")
+    dfs.do("truncate", "-s", "1300001", "/sizes/truncated")
+    dfs.do("put", "-f", source.noise("new", 3, 5000), "/sizes/size-chunk")
+    with DfsClient(ClusterAccess.from_config(load_config(cluster_ini))) as client:
+        client.write_at("/sizes/size-3M", 600_000, source.noise("range", 4, 70_000).read_bytes())
+    dfs.do("cp", "/sizes/size-1", "/sizes/joined")
+    dfs.do("concat", "-k", "/sizes/joined", "/sizes/size-block", "/sizes/size-300K")
+    dfs.do("append", two, "/sizes/joined")
+    dfs.do("touch", "-d", "1999-12-31T23:59:59+00:00", "/sizes/size-1")
+
+
+def make_snapshots_quotas_and_trash(dfs: Commands, source: Source) -> None:
+    """Each with changes after it; the trash has one path twice, and a directory."""
+    dfs.do("put", source.file("plan", b"a plan\n"), source.file("old", b"old\n"), "/project")
+    dfs.do("put", source.noise("main.c", 5, 9000), "/project/src")
+    dfs.do("snapshot", "create", "/project", "monday")
+    dfs.do("put", "-f", source.file("plan", b"a better plan\n"), "/project")
+    dfs.do("mv", "/project/old", "/project/src/kept")
+    dfs.do("rm", "/project/src/main.c")
+    dfs.do("snapshot", "create", "/project", "tuesday with space")
+    dfs.do("snapshot", "create", "/many", "whole")
+    dfs.do("rm", "-r", "/many/packed/3")
+    dfs.do("put", source.noise("member", 6, 500), "/team")
+    dfs.do("quota", "set", "/team", "--names", "4", "--bytes", "1M")
+    dfs.do("quota", "set", "/many", "--names", "100000")
+    for edition in range(2):
+        dfs.do("put", source.file("again", f"edition {edition}\n".encode()), "/again")
+        dfs.do("rm", "/again")
+    dfs.do("mkdir", "/gone")
+    dfs.do("put", source.folder / "two", "/gone")
+    dfs.do("rm", "-r", "/gone")
+
+
+def go_on(dfs: Commands, cluster_ini: Path) -> None:
+    """Changes behind a checkpoint."""
+    dfs.do("admin", "checkpoint", "--all")
+    dfs.do("put", "-", "/after-the-checkpoint", stdin=b"yes\n")
+    dfs.do("rm", "/sizes/size-block+1")
+    dfs.do("snapshot", "create", "/logs", "kept")
+    append(dfs, "/logs/both", 400, 450)
+    append(dfs, "/logs/open", 200, 260)
+    go_on_with_news(cluster_ini)
+
+
+def append(dfs: Commands, path: str, first: int, last: int) -> None:
+    lines = "".join(f"record {number:06} {'.' * (number * 37 % 900)}\n" for number in range(first, last))
+    dfs.do("append", "--lines", "-", path, stdin=lines.encode())
+
+
+def keep(place: Path, target: Path) -> None:
+    """Copy what is on the disks; logs and pids tell of this machine."""
+    target.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["cp", "-a", "--sparse=always", place / "data", target], check=True)
+    shutil.copy(place / "cluster.ini", target)
+
+
+def pack(folder: Path, archive: Path) -> None:
+    """Pack a folder without its holes: chunk servers have room made ahead."""
+    command = [
+        "tar",
+        "--sparse",
+        "--owner=0",
+        "--group=0",
+        "--numeric-owner",
+        "--sort=name",
+        "-C",
+        str(folder),
+        "-cf",
+        "-",
+        ".",
+    ]
+    draft = archive.with_suffix(".new")
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as tar, lzma.open(draft, "wb", filters=FILTERS) as packed:
+        assert tar.stdout is not None
+        shutil.copyfileobj(tar.stdout, packed, 1 << 20)
+    assert tar.returncode == 0, "tar failed"
+    draft.rename(archive)
+
+
+if __name__ == "__main__":
+    store(ROOT / "tests" / "data" / "compat" / f"stored-{sys.argv[1]}.tar.xz")

@@ -1,0 +1,167 @@
+"""All that users see of a cluster, as one document: to be written down once, and compared for ever."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import tempfile
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from dfs.testing.cluster import wait_until
+from tests.compat.commands import Commands
+
+PAGE = 500  # paths on one command line
+KEPT = ("type", "mode", "uid", "gid", "link")  # attributes that only users change
+TIMES = ("mtime_us", "ctime_us")
+
+
+def survey(dfs: Commands) -> dict[str, Any]:
+    """Return files with their bytes, the attributes of everything, directories, snapshots, quotas, trash, locks and the
+    modes of servers."""
+    with tempfile.TemporaryDirectory(prefix="dfs-survey-") as scratch:
+        names = [entry for entry in dfs.json("find", "/") if entry["path"] != "/"]
+        found = {
+            "locks": locks(dfs, names),  # first: those of programs that are gone are free after a minute
+            "directories": sorted(entry["path"] for entry in names if entry["type"] == "directory"),
+            "files": _files(dfs, {e["path"]: e["size"] for e in names if e["type"] == "file"}, Path(scratch, "all")),
+            "attributes": _attributes(dfs, names),
+            "snapshots": _snapshots(dfs, Path(scratch)),
+        }
+        for path, file in found["files"].items():
+            if "mtime_ms" in file:
+                found["attributes"][path] |= {key: file.pop(key) for key in TIMES if key in file}
+    wait_until(lambda: "draining" not in _modes(dfs).values(), 60, "a new leader knows which servers are drained")
+    return {
+        **found,
+        "quotas": dfs.json("quota", "ls"),
+        "trash": [
+            {key: entry[key] for key in ("trash_id", "path", "type", "size", "deleted_ms")}
+            for entry in dfs.json("trash", "ls")
+        ],
+        "servers": _modes(dfs),
+        "counts": {
+            key: count
+            for key, count in dfs.json("status")["space"].items()
+            if key in ("file_count", "directory_count", "snapshot_count")
+        },
+    }
+
+
+def _modes(dfs: Commands) -> dict[str, str]:
+    return {entry["name"]: entry["mode"] for entry in dfs.json("status")["chunk_servers"]}
+
+
+def _files(dfs: Commands, listed: dict[str, int], copy: Path) -> dict[str, Any]:
+    dfs.do("get", "-r", "/", copy)
+    exact: dict[str, Any] = {}
+    paths = sorted(listed)
+    for page in _pages(paths):
+        exact |= {entry["path"]: entry for entry in dfs.json("stat", "--", *page)}
+    written = _written(dfs)
+    found = {}
+    for path in paths:
+        entry = exact[path]
+        found[path] = {
+            "size": entry["size"],
+            "sha256": sha256((copy / path[1:]).read_bytes()),
+            "replication": entry["replication"],
+        }
+        if listed[path] == entry["size"] and path in written:  # an open tail moves the time when it is sealed
+            found[path] |= {key: entry[key] for key in ("mtime_ms", *TIMES) if key in entry} | {
+                "written": written[path]
+            }
+    return found
+
+
+def _pages(paths: list[str]) -> Iterator[list[str]]:
+    """Yield paths as operands of a command, some hundred at a time."""
+    for first in range(0, len(paths), PAGE):
+        yield [re.sub(r"([*?\[])", r"[\1]", path) for path in paths[first : first + PAGE]]
+
+
+def _written(dfs: Commands) -> dict[str, int]:
+    """Return how many bytes of each file are in chunks, others being holes; of none that has an open tail."""
+    found: Counter[str] = Counter()
+    growing = set()
+    for file in json.loads(dfs.run("fsck", "--files", "--blocks", "--json", "/").stdout)["files"]:
+        found[file["path"]] += sum(chunk["length"] for chunk in file["chunks"])
+        growing |= {file["path"] for chunk in file["chunks"] if chunk["is_open"]}
+    return {path: size for path, size in found.items() if path not in growing}
+
+
+def _attributes(dfs: Commands, entries: Iterable[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return what is kept of each path besides its bytes and times."""
+    found = {entry["path"]: {key: entry[key] for key in KEPT if key in entry} for entry in entries}
+    for page in _pages([path for path, kept in found.items() if kept["type"] != "link"]):
+        for entry in dfs.json("getfattr", "--", *page):
+            found[entry["path"]]["xattrs"] = entry["xattrs"]
+    return found
+
+
+def locks(dfs: Commands, entries: Iterable[dict[str, Any]]) -> dict[str, list[Any]]:
+    """Return the locks of each path: the range, whether nobody else may have it, whether it is one of `flock`."""
+    paths = {entry["inode"]: entry["path"] for entry in entries}
+    found = defaultdict(list)
+    for line in dfs.do("admin", "export").splitlines():
+        record = json.loads(line)
+        if record["type"] == "lock":
+            found[paths[record["inode"]]].append([record[key] for key in ("start", "end", "is_exclusive", "is_flock")])
+    return {path: sorted(found[path]) for path in sorted(found)}
+
+
+def _snapshots(dfs: Commands, scratch: Path) -> dict[str, Any]:
+    found = {}
+    for number, entry in enumerate(dfs.json("snapshot", "ls")):
+        root = f"{entry['directory'].rstrip('/')}/.snapshot/{entry['name']}"
+        found[f"{entry['directory']} {entry['name']}"] = {
+            **{key: entry[key] for key in ("file_count", "directory_count", "size", "created_ms")},
+            **tree(dfs, root, scratch / f"snapshot{number}"),
+        }
+    return found
+
+
+def tree(dfs: Commands, root: str, copy: Path) -> dict[str, Any]:
+    """Return the bytes and attributes of what is in a directory, by relative paths."""
+    dfs.do("get", "-r", root, copy)
+    files = (path for path in sorted(copy.rglob("*")) if path.is_file())
+    attributes = _attributes(dfs, dfs.json("find", root))
+    return {
+        "content": {str(path.relative_to(copy)): sha256(path.read_bytes()) for path in files},
+        "attributes": {path.removeprefix(root): kept for path, kept in attributes.items()},
+    }
+
+
+def sha256(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
+
+
+def with_defaults(expected: dict[str, Any]) -> dict[str, Any]:
+    """Add what the first release did not have, as users see it now of what they stored with that."""
+    if "attributes" in expected:
+        return expected
+    common = {"uid": 0, "gid": 0, "xattrs": {}}
+    whole = {path: {"written": file["size"]} if "mtime_ms" in file else {} for path, file in expected["files"].items()}
+    return {
+        **expected,
+        "files": {path: {**file, **whole[path]} for path, file in expected["files"].items()},
+        "attributes": {
+            **{path: {"type": "directory", "mode": "0755", **common} for path in expected["directories"]},
+            **{path: {"type": "file", "mode": "0644", **common} for path in expected["files"]},
+        },
+        "locks": {},
+    }
+
+
+def differences(expected: Any, found: Any, where: str = "") -> list[str]:
+    """Tell where `found` lacks or changes what is expected; keys that came since are no difference."""
+    if isinstance(expected, dict) and isinstance(found, dict):
+        missing = [f"{where}: {key!r} is missing" for key in expected if key not in found]
+        both = [key for key in expected if key in found]
+        return missing + [line for key in both for line in differences(expected[key], found[key], f"{where}/{key}")]
+    if isinstance(expected, list) and isinstance(found, list) and len(expected) == len(found):
+        return [line for a, b in zip(expected, found, strict=True) for line in differences(a, b, where)]
+    return [] if expected == found else [f"{where}: expected {str(expected)[:200]}, found {str(found)[:200]}"]

@@ -1,0 +1,261 @@
+"""What programs tell each other and leave on disks only grows at its end, so that every release understands the others.
+
+tests/data/compat/fields.txt lists the fields of all messages, of what they hold, of log entries, checkpoints and files
+on disk, the numbers of enumerations, and all fixed layouts. Three changes are sound: a new last field with a default, a
+new number or layout, and one that nobody uses any more. `python tests/compat/test_fields_only_grow.py` writes them
+down, at the latest for a release. It refuses all others: a changed meaning wants a new number beside the old one.
+"""
+
+from __future__ import annotations
+
+import enum
+import importlib
+import pkgutil
+import struct
+import sys
+from collections.abc import Iterator
+from types import EllipsisType, ModuleType, UnionType
+from typing import Any, NamedTuple, NewType, Union, get_args, get_origin
+
+import msgspec
+import pytest
+
+import dfs
+from dfs.net.messages import Message, base
+from tests.compat.commands import ROOT
+
+LIST = ROOT / "tests" / "data" / "compat" / "fields.txt"
+PACKAGES = {  # and the names they have in the list
+    "net": "net",
+    "master": "master",
+    "raft": "master",
+    "chunk": "chunk",
+    "mount.notes": "mount",  # what the server of a mounted folder leaves to the next one
+    "mount.records": "mount",
+}
+SAID_OR_STORED = tuple(f"dfs.{package}." for package in PACKAGES)
+RETIRED = "retired"
+REWRITE = "python tests/compat/test_fields_only_grow.py"
+ADVICE = (
+    "programs of earlier releases go on writing and reading it as it was. Give it back its place, name, type and"
+    " default; add what is new as the last field, with a default, or under a new number. (If no release had it, remove"
+    f" its entry from {LIST.relative_to(ROOT)}.)"
+)
+
+
+class Entry(NamedTuple):
+    """How a thing is known (`message 0x0012`, `tag 3`), and its fields as text, in order."""
+
+    kind: str
+    fields: tuple[str, ...] = ()
+
+
+# --- what the code has ------------------------------------------------------------------------------------------
+
+
+def entries(*, with_inner: bool = True) -> dict[str, Entry]:
+    """Return all that nodes say and store, by names that do not tell the module: things may move.
+
+    `with_inner`: also what only looks like it, because its module neither sends nor stores anything.
+    """
+    found: dict[str, Entry] = {}
+    for package, shown in PACKAGES.items():
+        for module in modules(f"dfs.{package}"):
+            own = dict(own_entries(module, shown))
+            if not with_inner:
+                is_json = any(isinstance(thing, msgspec.json.Decoder) for thing in vars(module).values())
+                own = {name: entry for name, entry in own.items() if entry.kind != "object" or is_json}
+                own = {} if all(entry.kind == "numbers" for entry in own.values()) else own
+            for name, entry in own.items():
+                assert found.setdefault(name, entry) == entry, f"two things are named {name}"
+    return found
+
+
+def own_entries(module: ModuleType, package: str) -> Iterator[tuple[str, Entry]]:
+    for name, thing in vars(module).items():
+        if isinstance(thing, struct.Struct) and not thing.format.startswith("@"):
+            yield f"layout {thing.format}", Entry("layout")
+        elif isinstance(thing, type) and (thing.__module__, thing.__name__) == (module.__name__, name):
+            entry = entry_of(thing)
+            if entry is not None:
+                yield f"{package}.{name}", entry
+
+
+def modules(package: str) -> Iterator[ModuleType]:
+    root = importlib.import_module(package)
+    yield root
+    for module in pkgutil.walk_packages(getattr(root, "__path__", []), f"{package}."):
+        yield importlib.import_module(module.name)
+
+
+def entry_of(thing: type) -> Entry | None:
+    if issubclass(thing, enum.IntEnum):
+        return Entry("numbers", tuple(f"{member.name} = {member.value}" for member in thing))
+    if not issubclass(thing, msgspec.Struct):
+        return None
+    if any(child.__module__.startswith(SAID_OR_STORED) for child in thing.__subclasses__()):
+        return None
+    config, number = thing.__struct_config__, thing.type_code if issubclass(thing, Message) else 0
+    kind = f"message {number:#06x}" if number else "array" if config.array_like else "object"
+    if config.tag is not None:
+        kind = f"tag {config.tag}"
+    return Entry(kind, tuple(map(field_text, msgspec.structs.fields(thing))))
+
+
+def field_text(field: msgspec.structs.FieldInfo) -> str:
+    text = f"{field.encode_name}: {type_text(field.type)}"
+    if field.default is not msgspec.NODEFAULT:
+        return f"{text} = {field.default!r}"
+    if field.default_factory is not msgspec.NODEFAULT:
+        return f"{text} = {field.default_factory()!r}"
+    return text
+
+
+def type_text(kind: Any) -> str:
+    if isinstance(kind, EllipsisType):
+        return "..."
+    if get_origin(kind) in (Union, UnionType):
+        return " | ".join(map(type_text, get_args(kind)))
+    if get_args(kind):
+        return f"{type_text(get_origin(kind))}[{', '.join(map(type_text, get_args(kind)))}]"
+    return str(kind.__name__) if isinstance(kind, type | NewType) else str(kind)
+
+
+# --- what is written down ---------------------------------------------------------------------------------------
+
+
+def written() -> dict[str, Entry]:
+    found: dict[str, Entry] = {}
+    for line in LIST.read_text(encoding="utf-8").splitlines() if LIST.exists() else ():
+        if line.startswith("    "):
+            name, entry = found.popitem()
+            found[name] = Entry(entry.kind, (*entry.fields, line.strip()))
+        elif line and not line.startswith("#"):
+            name, _, kind = line.partition(" · ")
+            found[name] = Entry(kind)
+    return found
+
+
+def unsound_changes(before: dict[str, Entry], now: dict[str, Entry]) -> list[str]:
+    """Tell what a program that knows `before` would misunderstand."""
+    found = []
+    owners = {entry.kind: name for name, entry in now.items() if entry.kind.startswith("message")}
+    for name, old in before.items():
+        number = old.kind.removeprefix(f"{RETIRED} ")
+        new = now.get(name)
+        if owners.get(number, name) != name:
+            found.append(f"{owners[number]} took the number of {name} ({number})")
+        elif new is None or old.kind.startswith(RETIRED):
+            continue
+        elif new.kind != old.kind:
+            found.append(f"{name} was {old.kind}, is {new.kind}")
+        elif old.kind == "numbers":
+            found += [f"{name} has no {member} any more" for member in old.fields if member not in new.fields]
+        else:
+            found += [f"{name}: {line}" for line in unsound_fields(old.fields, new.fields)]
+    return found
+
+
+def unsound_fields(before: tuple[str, ...], now: tuple[str, ...]) -> Iterator[str]:
+    for place, old in enumerate(before):
+        new = now[place] if place < len(now) else "nothing"
+        if new != old:
+            yield f"field {place + 1} was `{old}`, is `{new}`"
+            return  # all behind it have moved
+    for new in now[len(before) :]:
+        if " = " not in new:
+            yield f"the new field `{new}` has no default, and earlier programs do not send it"
+
+
+def vanished(before: dict[str, Entry], now: dict[str, Entry]) -> list[str]:
+    """Tell what is no more; a layout that has grown at its end is still there."""
+    layouts = tuple(name for name in now if now[name].kind == "layout")
+    return [
+        name
+        for name, entry in before.items()
+        if name not in now and not entry.kind.startswith(RETIRED)
+        if entry.kind != "layout" or not any(layout.startswith(name) for layout in layouts)
+    ]
+
+
+# --- the tests ----------------------------------------------------------------------------------------------------
+
+
+def test_what_nodes_say_and_store_has_only_grown_at_its_end() -> None:
+    unsound = unsound_changes(written(), entries())
+    assert not unsound, "\n".join([*unsound, ADVICE])
+
+
+def test_nothing_that_nodes_say_or_store_has_vanished_without_a_note() -> None:
+    gone = vanished(written(), entries())
+    assert not gone, (
+        f"{', '.join(gone)}: does no program that may still run say it, and no disk hold it? Then {REWRITE} notes it as"
+        f" {RETIRED}, and its number is never used again"
+    )
+
+
+def test_the_list_of_fields_is_as_new_as_the_release() -> None:
+    heading = LIST.read_text(encoding="utf-8").partition("\n")[0]
+    assert heading.endswith(f" {dfs.__version__}"), f"a new release: run {REWRITE}"
+
+
+def test_the_code_refuses_every_retired_number() -> None:
+    retired = {name: entry.kind for name, entry in written().items() if entry.kind.startswith(f"{RETIRED} message")}
+    assert retired == {f"net.{name}": f"{RETIRED} message {number:#06x}" for number, name in base.RETIRED.items()}
+
+
+GROWN = {
+    "a.Kept": Entry("message 0x0001", ("path: str", "size: int = 0")),
+    "a.New": Entry("message 0x0003", ("path: str",)),
+    "a.Kind": Entry("numbers", ("FILE = 1", "LINK = 2")),
+}
+BEFORE = {
+    "a.Kept": Entry("message 0x0001", ("path: str",)),
+    "a.Gone": Entry("retired message 0x0002", ("path: str",)),
+    "a.Kind": Entry("numbers", ("FILE = 1",)),
+}
+
+
+def test_growth_at_the_end_is_sound() -> None:
+    assert unsound_changes(BEFORE, GROWN) == []
+
+
+def test_a_layout_is_gone_only_when_no_other_begins_with_it() -> None:
+    before = {"layout <4sB": Entry("layout")}
+    assert vanished(before, {"layout <4sBQ": Entry("layout")}) == []
+    assert vanished(before, {"layout <4sQ": Entry("layout")}) == ["layout <4sB"]
+
+
+@pytest.mark.parametrize(
+    ("name", "entry"),
+    [
+        ("a.Kept", Entry("message 0x0001", ("size: int = 0", "path: str"))),
+        ("a.Kept", Entry("message 0x0001", ("path: bytes",))),
+        ("a.Kept", Entry("message 0x0001", ())),
+        ("a.Kept", Entry("message 0x0001", ("path: str", "size: int"))),
+        ("a.Kept", Entry("message 0x0004", ("path: str",))),
+        ("a.New", Entry("message 0x0002", ("path: str",))),
+        ("a.Kind", Entry("numbers", ("FILE = 2",))),
+    ],
+)
+def test_a_change_that_earlier_programs_misunderstand_is_found(name: str, entry: Entry) -> None:
+    assert len(unsound_changes(BEFORE, {**GROWN, name: entry})) == 1
+
+
+def rewrite() -> None:
+    """Write down what has grown, and what is retired."""
+    before, now = written(), entries(with_inner=False)
+    unsound = unsound_changes(before, now)
+    if unsound:
+        sys.exit("\n".join([*unsound, ADVICE]))
+    retired = {name: before[name] for name in before.keys() - now.keys()}  # those of before, and grown layouts
+    for name in vanished(before, now):
+        retired[name] = Entry(f"{RETIRED} {before[name].kind}", before[name].fields)
+    lines = [f"# What nodes say and store. Written by {REWRITE} for release {dfs.__version__}"]
+    for name, entry in sorted({**now, **retired}.items()):
+        lines += [f"{name} · {entry.kind}", *(f"    {field}" for field in entry.fields)]
+    LIST.write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    rewrite()

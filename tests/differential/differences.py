@@ -1,0 +1,23 @@
+"""Seeds and intended differences, shared by all differential tests."""
+
+from __future__ import annotations
+
+import os
+
+
+def seeds(count: int) -> list[int]:
+    """Return the seeds to run: `count` by default, SEEDS=N of them, or the one named by SEED=N.
+
+    With both variables set, the run starts at SEED.
+    """
+    first = os.environ.get("SEED")
+    total = int(os.environ.get("SEEDS") or (1 if first else count))
+    return list(range(int(first or 0), int(first or 0) + total))
+
+
+def intended(difference: str) -> bool:
+    """Mark a place where a test tolerates or avoids a row of docs/reference/differences.md.
+
+    test_differences.py checks that the marks and the rows of that table correspond.
+    """
+    return bool(difference)

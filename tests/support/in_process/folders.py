@@ -1,0 +1,135 @@
+"""A cluster in this process, mounted on two folders as on two machines, each with a server of its own.
+
+All file operations are made by other programs with a time limit, and a guard ends the servers of folders that hang:
+nothing else could end who waits for them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dfs.mount.device import DEVICE, HELPER, detach, mount, mounts
+from dfs.net.parts import NewAttributes
+from tests.support.in_process.cluster import MemoryCluster
+
+TIMEOUT_S = 60.0  # for one program
+GUARD_S = 240.0  # for all of them; a good day needs a tenth
+
+# A program that begins in a mounted folder asks the masters, which are in this process, at once. Until it has begun,
+# vfork holds all threads of a Python before 3.11.4.
+subprocess._USE_VFORK = False  # type: ignore[attr-defined]
+
+
+def why_not() -> str:
+    """Return why nothing can be mounted here, "" when it can."""
+    if not DEVICE.exists():
+        return f"{DEVICE} is missing: the kernel has no FUSE, or the container was started without --device {DEVICE}"
+    if not os.access(DEVICE, os.R_OK | os.W_OK):
+        return f"this user may not open {DEVICE}"
+    if os.geteuid() and shutil.which(HELPER) is None:
+        return f"{HELPER} is missing, which mounts for users who are not root"
+    return ""
+
+
+class Folders:
+    """A cluster in this process, and two mounts of it, each with a server of its own."""
+
+    def __init__(self, cluster: MemoryCluster, base: Path) -> None:
+        self.cluster = cluster
+        self.timeout_s = TIMEOUT_S
+        self.first, self.second = base / "first", base / "second"
+        self.environ = {**os.environ, "DFS_SETTINGS": str(base / "settings.json"), "LC_ALL": "C"}
+        self.environ.pop("DFS_CONFIG", None)
+        access = cluster.access()
+        settings = {"masters": access.masters, "cluster": access.cluster, "secret_file": str(access.secret_file)}
+        (base / "settings.json").write_text(json.dumps(settings), encoding="utf-8")
+
+    def mount(self, folder: Path, timeout_s: int = 30) -> None:
+        with contextlib.suppress(FileExistsError):
+            folder.mkdir()
+        self.dfs("mount", "-o", f"timeout={timeout_s}s,log={folder}.log", str(folder))
+
+    def dfs(self, *arguments: str) -> str:
+        return self.run(sys.executable, "-P", "-m", "dfs", *arguments, folder=self.first.parent)
+
+    def run(self, *command: str, folder: Path | None = None) -> str:
+        done = subprocess.run(
+            command,
+            cwd=folder or self.first,
+            env=self.environ,
+            capture_output=True,
+            text=True,
+            timeout=self.timeout_s,
+            check=False,
+        )
+        assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+        return done.stdout
+
+    def shell(self, script: str, folder: Path | None = None) -> str:
+        return self.run("bash", "-euc", script, folder=folder)
+
+
+def require_permission(folder: Path) -> None:
+    """Skip the tests where the kernel lets nobody mount, as in a container without CAP_SYS_ADMIN."""
+    folder.mkdir()
+    try:
+        fd = mount(folder, "a try")
+    except OSError as error:
+        if any(os.strerror(number) in str(error) for number in (errno.EPERM, errno.EACCES)):
+            pytest.skip(f"nothing may be mounted here: {error}")
+        raise
+    os.close(fd)  # first: nobody answers it
+    detach(folder)
+
+
+def cut(base: Path) -> None:
+    """End the servers of all folders below `base`, which frees who waits for them, and take the folders away."""
+    for log in base.glob("*.log"):
+        for pid in dict.fromkeys(re.findall(r"pid=(\d+)", log.read_text(encoding="utf-8", errors="replace"))):
+            with contextlib.suppress(OSError):
+                if os.fsencode(base) in (Path("/proc") / pid / "cmdline").read_bytes():  # else it is another's by now
+                    os.kill(int(pid), signal.SIGKILL)
+    for found in mounts():
+        if found.folder.is_relative_to(base):
+            with contextlib.suppress(OSError):
+                detach(found.folder)
+
+
+@contextlib.contextmanager
+def mounted_folders(base: Path, guard_s: float = GUARD_S) -> Iterator[Folders]:
+    """Mount a cluster of the test's own twice below `base`; skip the test where nothing can be mounted.
+
+    After `guard_s` all ends.
+    """
+    if reason := why_not():
+        pytest.skip(reason)
+    require_permission(base / "try")
+    with MemoryCluster(base, chunk_size=256 * 1024) as cluster:
+        with cluster.client() as client:
+            client.set_attributes("/", NewAttributes(uid=os.geteuid(), gid=os.getegid()))
+        found = Folders(cluster, base)
+        guard = threading.Timer(guard_s, cut, (base,))
+        guard.daemon = True
+        guard.start()
+        try:
+            found.mount(found.first)
+            found.mount(found.second)
+            yield found
+            found.dfs("umount", str(found.first))
+            found.dfs("umount", str(found.second))
+        finally:
+            guard.cancel()
+            cut(base)

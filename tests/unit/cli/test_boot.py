@@ -1,0 +1,56 @@
+"""Does what starts at boot, by the units and the line for /etc/fstab, say what the program and systemd understand?"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from dfs.cli.exit_codes import EXIT_CONFIG, EXIT_FAILED, EXIT_UNREACHABLE
+from dfs.cli.group import cli
+from dfs.mount.options import MountOptions, parse_options
+
+ROOT = Path(__file__).parents[3]
+UNITS = sorted((ROOT / "deploy").glob("*.service"))
+
+
+@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
+def test_units_give_the_program_arguments_that_it_knows(unit: Path) -> None:
+    (command,) = re.findall(r"^ExecStart=(.*)$", unit.read_text("utf-8"), re.MULTILINE)
+    program, *arguments = shlex.split(command)
+    assert program == "/opt/dfs/bin/dfs"
+    result = CliRunner().invoke(cli, [*arguments, "--help"])  # which comes after the check of their names
+    assert result.exit_code == 0, result.output
+
+
+@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
+def test_units_start_again_what_missed_something_that_may_still_come(unit: Path) -> None:
+    """An address, a name, a disk or a file of the configuration."""
+    text = unit.read_text("utf-8")
+    (final,) = re.findall(r"^RestartPreventExitStatus=(.*)$", text, re.MULTILINE)
+    assert not {EXIT_FAILED, EXIT_UNREACHABLE, EXIT_CONFIG} & set(map(int, final.split()))
+    assert "\nRestart=always\n" in text
+    assert "\nStartLimitIntervalSec=0\n" in text
+
+
+def test_what_systemd_reads_below_unit_only_stands_there() -> None:
+    """Units, and what documents tell people to add to them: systemd passes over a line in the wrong section."""
+    sections = [
+        section
+        for source in (*UNITS, *(ROOT / "docs").rglob("*.md"), *(ROOT / "deploy").glob("*.md"))
+        for section in re.findall(r"(?ms)^ *\[Service\]$(.*?)(?=^ *\[|\Z)", source.read_text("utf-8"))
+    ]
+    assert len(sections) > len(UNITS)
+    assert not re.findall(r"(?m)^ *(?:After|Before|Wants|Requires\w*|BindsTo|StartLimit\w*)=.*", "\n".join(sections))
+
+
+def test_a_folder_that_is_mounted_at_boot_waits_for_the_cluster() -> None:
+    (line,) = re.findall(r"^    dfs:.*$", (ROOT / "docs" / "guide" / "mount.md").read_text("utf-8"), re.MULTILINE)
+    in_unit = re.findall(r" -o (\S+)", (ROOT / "deploy" / "dfs-mount@.service").read_text("utf-8"))
+    for options in (line.split()[3], *in_unit):
+        assert parse_options(options, MountOptions()).is_patient
+    assert len(in_unit) == 1
+    assert "x-systemd.mount-timeout=infinity" in line, "systemd gives up after 90 seconds"

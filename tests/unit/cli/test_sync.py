@@ -1,0 +1,154 @@
+"""Does `dfs sync` do what users of rsync and rclone expect, and say what it did not do?"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from click.testing import Result
+
+from dfs.cli.transfer.sync import only_one, sides
+from dfs.errors import Conflict
+from dfs.testing.memory_client import MemoryClient
+
+Run = Callable[..., Result]
+
+
+@pytest.fixture
+def photos(tmp_path: Path) -> Path:
+    root = tmp_path / "photos"
+    (root / "2026").mkdir(parents=True)
+    (root / "cat.jpg").write_bytes(b"miau")
+    (root / "2026" / "dog.jpg").write_bytes(b"wuff")
+    return root
+
+
+@pytest.mark.parametrize(
+    ("typed", "found"),
+    [
+        (("photos", "dfs:/p"), ("photos", "dfs:/p", True)),
+        (("dfs:///p", "."), (".", "dfs:///p", False)),
+        (("dfs:p", "."), (".", "p", False)),
+        (("dfs:", "."), (".", ".", False)),
+        (("./dfs:x", "hdfs://n/p"), ("./dfs:x", "hdfs://n/p", True)),
+    ],
+)
+def test_the_side_in_the_cluster_is_marked(typed: tuple[str, str], found: tuple[str, str, bool]) -> None:
+    assert sides(typed) == found
+
+
+def test_what_is_not_clear_is_refused_with_both_ways(run: Run, photos: Path) -> None:
+    refused = run("sync", "photos", "/p")
+    assert refused.exit_code == 2
+    assert "`dfs sync photos dfs:/p` stores, `dfs sync dfs:photos /p` fetches" in refused.stderr
+    assert "dfs cp -r" in run("sync", "dfs:/a", "dfs:/b").stderr
+
+
+def test_only_what_changed_is_sent(run: Run, photos: Path, client: MemoryClient) -> None:
+    assert run("sync", "photos", "dfs:/p").stdout.startswith("stored 2 files")
+    (photos / "cat.jpg").write_bytes(b"miau miau")
+    client.put(io.BytesIO(b"x"), "/p/other")
+    told = run("sync", "-nv", "--delete", photos, "dfs:/p").stdout.splitlines()
+    assert told[:2] == ["changed  cat.jpg", "delete   other"]
+    assert told[2].startswith("would store 1 file")
+    assert client.exists("/p/other")
+    counts = json.loads(run("sync", "--json", "--delete", photos, "dfs:/p").stdout)
+    assert (counts["file_count"], counts["size"], counts["removed_count"]) == (1, 9, 1)
+    assert [entry.path for entry in client.list_trash()][-1] == "/p/other"
+    assert run("sync", "-azq", "--progress", photos, "dfs:/p").output == ""
+
+
+def test_there_and_back_again_keeps_the_times(run: Run, photos: Path, tmp_path: Path) -> None:
+    os.utime(photos / "cat.jpg", (5, 5))
+    run("sync", photos, "dfs:/p")
+    run("sync", "dfs:/p", "back")
+    assert (tmp_path / "back" / "cat.jpg").stat().st_mtime == 5
+    assert run("sync", "back", "dfs:/p").stdout.startswith("stored 0 files")
+
+
+def test_with_checksum_contents_decide(run: Run, photos: Path, client: MemoryClient) -> None:
+    run("sync", photos, "dfs:/p")
+    facts = (photos / "cat.jpg").stat()
+    (photos / "cat.jpg").write_bytes(b"MIAU")
+    os.utime(photos / "cat.jpg", ns=(facts.st_atime_ns, facts.st_mtime_ns))
+    os.utime(photos / "2026" / "dog.jpg", (5, 5))
+    assert run("sync", photos, "dfs:/p", "-n").stdout.startswith("changed  2026/dog.jpg")
+    assert run("sync", photos, "dfs:/p", "-cn").stdout.startswith("changed  cat.jpg\nwould store 1 file")
+    assert run("sync", photos, "dfs:/p", "-c").stdout.startswith("stored 1 file")
+    assert b"".join(client.read("/p/cat.jpg")) == b"MIAU"
+    assert client.stat("/p/2026/dog.jpg").mtime_ms == 5000, "equal contents get the time only"
+    assert run("sync", photos, "dfs:/p").stdout.startswith("stored 0 files")
+
+
+def test_an_empty_source_deletes_nothing_unless_forced(run: Run, photos: Path, tmp_path: Path) -> None:
+    run("sync", photos, "dfs:/p")
+    (tmp_path / "unmounted").mkdir()
+    assert run("sync", "--delete", "unmounted", "dfs:/p").exit_code == 1
+    assert run("ls", "/p").stdout.split() == ["2026", "cat.jpg"]
+    assert run("sync", "--delete", "--force", "unmounted", "dfs:/p").exit_code == 0
+    assert run("ls", "/p").stdout == ""
+
+
+def test_a_home_is_not_deleted_by_a_wrong_target(run: Run, photos: Path, tmp_path: Path) -> None:
+    run("sync", photos, "dfs:/p")
+    (tmp_path / "home").mkdir()
+    (tmp_path / "home" / "thesis").touch()
+    refused = run("sync", "--delete", "dfs:/p", "home")
+    assert refused.exit_code == 1
+    assert "'thesis'" in refused.stderr
+    assert [path.name for path in (tmp_path / "home").iterdir()] == ["thesis"]
+
+
+def test_a_file_where_a_directory_is_stays_unless_deleting(run: Run, photos: Path, client: MemoryClient) -> None:
+    client.put(io.BytesIO(b"x"), "/p/2026", parents=True)
+    refused = run("sync", photos, "dfs:/p")
+    assert refused.exit_code == 1
+    assert "'2026' is of another kind on the other side" in refused.stderr
+    assert client.exists("/p/cat.jpg"), "the others are sent"
+    assert run("sync", "--delete", photos, "dfs:/p").exit_code == 0
+    assert client.exists("/p/2026/dog.jpg")
+
+
+def test_names_that_the_cluster_cannot_hold_are_told(run: Run, photos: Path, client: MemoryClient) -> None:
+    (photos / os.fsdecode(b"caf\xe9")).touch()
+    told = run("sync", photos, "dfs:/p")
+    assert told.exit_code == 1
+    assert "caf\\udce9" in told.stderr
+    assert client.exists("/p/cat.jpg")
+
+
+def test_a_file_that_changes_while_it_is_read_is_told(run: Run, photos: Path, client: MemoryClient) -> None:
+    client.faults["/p/cat.jpg"] = Conflict("'cat.jpg' changed while it was read")
+    told = run("sync", photos, "dfs:/p")
+    assert told.exit_code == 1
+    assert "changed while it was read" in told.stderr
+    client.faults.clear()
+    assert run("sync", photos, "dfs:/p").stdout.startswith("stored 1 file")
+
+
+def test_the_same_sync_does_not_run_twice_at_once(run: Run, photos: Path) -> None:
+    with only_one(f"None /p {photos}"):
+        refused = run("sync", photos, "dfs:/p")
+        assert refused.exit_code == 1
+        assert "is running" in refused.stderr
+        assert run("sync", photos, "dfs:/q").exit_code == 0
+    assert run("sync", photos, "dfs:/p").exit_code == 0
+
+
+def test_rsync_users_write_their_patterns(run: Run, photos: Path, client: MemoryClient) -> None:
+    (photos / "cat.txt").touch()
+    run("sync", "--include=*/", "--include", "*.jpg", "--exclude=*", photos, "dfs:/p")
+    assert [path for path, _ in client.walk("/p")] == ["/p/2026", "/p/2026/dog.jpg", "/p/cat.jpg"]
+    assert run("sync", "--exclude=/", photos, "dfs:/p").exit_code == 2
+
+
+def test_put_and_get_take_the_same_patterns(run: Run, photos: Path, client: MemoryClient, tmp_path: Path) -> None:
+    run("put", "-r", "--exclude", "2026/", photos, "/")
+    assert [path for path, _ in client.walk("/photos")] == ["/photos/cat.jpg"]
+    assert run("put", "-rnv", photos, "/").stdout.startswith("/photos/2026/dog.jpg\nstored 1 file")
+    assert run("get", "-rv", "--exclude", "/2026", "/photos", "back").stdout.startswith("back/cat.jpg\nfetched 1")
+    assert [path.name for path in (tmp_path / "back").iterdir()] == ["cat.jpg"]

@@ -1,0 +1,165 @@
+"""Does a chunk of any size reach all its servers, and is the right one blamed when it does not? Over real sockets."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from dfs.checksum import crc32c
+from dfs.client.parallel import Cancellation, CancelledTransfer
+from dfs.client.plan import ServerHealth
+from dfs.client.rpc.connections import ChannelPool
+from dfs.client.write.chunks import FAN_OUT_SIZE_MAX, ChunkNotWritten, ChunkWriter, WriteTarget
+from dfs.client.write.upload import Upload
+from dfs.errors import ConnectionFailed, LocalFileError, Retry, TokenExpired
+from dfs.ids import ChunkHandle
+from dfs.net.messages import STORE_SIZE_MAX
+from dfs.net.parts import NewChunk
+from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, soon, target_on, wait_until
+
+
+@pytest.fixture
+def servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[LoopbackChunkServer]]:
+    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # power cuts are not in question here
+    with ExitStack() as stack:
+        made = []
+        for name in ("a", "b", "c"):
+            made.append(LoopbackChunkServer(tmp_path / name))
+            stack.callback(made[-1].close)
+        yield made
+
+
+@pytest.fixture
+def writer() -> Iterator[ChunkWriter]:
+    pool = ChannelPool(KEY)
+    yield ChunkWriter(pool, ServerHealth())
+    pool.close()
+
+
+@dataclass(frozen=True)
+class Source:
+    """A chunk of bytes at hand; `fails_at`: from where on its file cannot be read."""
+
+    data: bytes
+    fails_at: int = 1 << 60
+
+    @property
+    def length(self) -> int:
+        return len(self.data)
+
+    def pieces(self) -> Iterator[memoryview]:
+        for position in range(0, self.length, STORE_SIZE_MAX):
+            if position >= self.fails_at:
+                raise LocalFileError("the source cannot be read")
+            yield memoryview(self.data)[position : position + STORE_SIZE_MAX]
+
+
+def store(writer: ChunkWriter, target: WriteTarget, data: bytes) -> ChunkHandle:
+    reached: list[int] = []
+    chunk = writer.write(target, Source(data), reached.append, Cancellation())
+    assert reached[-1] == len(data)
+    servers = tuple(server.server_id for server in target.chain)
+    assert chunk == NewChunk(target.handle, len(data), crc32c(data), servers)
+    return chunk.handle
+
+
+@pytest.mark.parametrize("size", [1, 4096, FAN_OUT_SIZE_MAX, FAN_OUT_SIZE_MAX + 1, STORE_SIZE_MAX, 1_000_000])
+def test_all_servers_have_the_chunk_when_it_is_acknowledged(
+    writer: ChunkWriter, servers: list[LoopbackChunkServer], size: int
+) -> None:
+    for count in (1, 3):
+        handle = store(writer, target_on(servers[:count]), os.urandom(size))
+        assert all(server.store.verify(handle) for server in servers[:count])
+
+
+WAYS = [4096, FAN_OUT_SIZE_MAX + 1, STORE_SIZE_MAX + 1]  # to all at once; along the chain; likewise, in pieces
+
+
+@pytest.mark.parametrize("size", WAYS)
+@pytest.mark.parametrize("full", [0, 1, 2])
+def test_the_server_that_refuses_is_the_one_to_leave_out(
+    writer: ChunkWriter, servers: list[LoopbackChunkServer], full: int, size: int
+) -> None:
+    store(writer, target_on(servers), b"before")
+    servers[full].free = 0
+    with pytest.raises(ChunkNotWritten) as failure:
+        store(writer, target_on(servers), bytes(size))
+    assert "no disk of this chunk server has room" in failure.value.error.message
+    assert failure.value.error.retry is Retry.OTHER
+    assert [server.address for server in failure.value.failed] == [servers[full].address]
+    others = [server for server in servers if server is not servers[full]]
+    for text in (b"first", b"second"):  # no answer of the chunk that failed is taken for one of these
+        handle = store(writer, target_on(others), text)
+        assert all(server.store.verify(handle) for server in others)
+
+
+@pytest.mark.parametrize("size", WAYS)
+@pytest.mark.parametrize("dead", [0, 1, 2])
+def test_a_server_that_died_is_named(
+    writer: ChunkWriter, servers: list[LoopbackChunkServer], dead: int, size: int
+) -> None:
+    store(writer, target_on(servers), b"before")
+    servers[dead].close()
+    with pytest.raises(ChunkNotWritten) as failure:
+        store(writer, target_on(servers), bytes(size))
+    assert [server.address for server in failure.value.failed] == [servers[dead].address]
+
+
+@pytest.mark.parametrize("size", WAYS)
+def test_a_token_that_is_too_old_is_nobodys_fault(
+    writer: ChunkWriter, servers: list[LoopbackChunkServer], size: int
+) -> None:
+    with pytest.raises(ChunkNotWritten) as failure:
+        store(writer, target_on(servers, lifetime_s=-5.0), bytes(size))
+    assert isinstance(failure.value.error, TokenExpired)
+    assert failure.value.failed == ()
+
+
+def test_a_source_that_fails_or_a_transfer_that_is_over_leaves_nothing(
+    writer: ChunkWriter, servers: list[LoopbackChunkServer]
+) -> None:
+    target, data = target_on(servers), os.urandom(1_000_000)
+    with pytest.raises(LocalFileError):
+        writer.write(target, Source(data, fails_at=500_000), lambda _sent: None, Cancellation())
+    cancellation = Cancellation()
+    cancellation.cancel()
+    with pytest.raises(CancelledTransfer):
+        writer.write(target, Source(data), lambda _sent: None, cancellation)
+    wait_until(lambda: not any(each.temporaries() or each.service.active_streams for each in servers), soon())
+    assert [server.store.replica(target.handle) for server in servers] == [None] * 3
+    store(writer, target_on(servers), data)  # a server may hear of the chunk given up only now
+
+
+def test_connections_are_used_again(writer: ChunkWriter, servers: list[LoopbackChunkServer]) -> None:
+    for _ in range(20):
+        store(writer, target_on(servers), b"again")
+    wait_until(lambda: all(server.connections == 1 for server in servers), soon())
+
+
+def test_a_slow_upload_goes_on_when_each_of_several_servers_breaks_it_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A minute for each try, in which bytes arrive all the time; the clock is the test's."""
+    now_s, tries = 0.0, 0
+    monkeypatch.setattr("dfs.clock.time.monotonic", lambda: now_s)
+    monkeypatch.setattr("dfs.clock.time.sleep", lambda _: None)
+
+    def write(_target: object, source: Source, reached: Callable[[int], None], _cancellation: object) -> str:
+        nonlocal now_s, tries
+        tries += 1
+        for position in range(0, source.length // tries, 1000):
+            now_s += 1.0
+            reached(position)
+        if tries < 4:
+            raise ChunkNotWritten(ConnectionFailed("it was restarted"), ())
+        return "stored"
+
+    allocator = cast(Any, SimpleNamespace(inline_size_max=0, take=lambda _: None, keep=lambda _: None))
+    upload = Upload(*cast(Any, (None, None)), 30.0, cast(Any, SimpleNamespace(write=write)), *cast(Any, (None, 1)))
+    part = cast(Any, SimpleNamespace(offset=0, length=60_000))
+    assert upload.store_part(part, "/file", allocator, lambda _: None, Cancellation()) == cast(Any, "stored")

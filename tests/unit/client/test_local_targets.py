@@ -1,0 +1,189 @@
+"""Does a fetched file appear whole, as the one that it replaces was, with nothing left of a program that was killed?"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+from pathlib import Path
+
+import pytest
+
+from dfs.client import local_files
+from dfs.client.local_files import NewFile, is_special, write_new
+from dfs.client.write import sources
+from dfs.errors import AlreadyExists, IsADirectory, LocalFileError, NotFound
+
+
+def without_unnamed_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let every folder be as on NFS."""
+    real = os.open
+
+    def refuse(path: str, flags: int, *rest: int, **more: int) -> int:
+        if flags & os.O_TMPFILE == os.O_TMPFILE:
+            raise OSError(95, "Operation not supported")
+        return real(path, flags, *rest, **more)
+
+    monkeypatch.setattr(os, "open", refuse)
+
+
+@pytest.fixture(params=["unnamed", "named"])
+def _both_ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a test as on ext4, and as on file systems that have no unnamed files."""
+    if request.param == "named":
+        without_unnamed_files(monkeypatch)
+
+
+def fetch(path: Path, data: bytes, *, overwrite: bool = True) -> None:
+    file = NewFile(path)
+    try:
+        file.reserve(len(data))
+        file.write(memoryview(data), 0)
+        file.publish(overwrite=overwrite)
+    finally:
+        file.close()
+
+
+def names(folder: Path) -> list[str]:
+    return sorted(path.name for path in folder.iterdir())
+
+
+def mode(path: Path) -> int:
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+def test_nothing_has_a_name_before_it_is_whole(tmp_path: Path) -> None:
+    """So whoever is killed meanwhile leaves nothing."""
+    file = NewFile(tmp_path / "f")
+    file.write(memoryview(b"half"), 0)
+    assert names(tmp_path) == []
+    file.publish(overwrite=False)
+    file.close()
+    assert (tmp_path / "f").read_bytes() == b"half"
+
+
+@pytest.mark.usefixtures("_both_ways")
+def test_the_file_that_is_replaced_leaves_its_mode(tmp_path: Path) -> None:
+    for name, wanted in (("key", 0o600), ("run.sh", 0o755), ("locked", 0o400)):
+        (tmp_path / name).write_bytes(b"old and longer")
+        (tmp_path / name).chmod(wanted)
+        fetch(tmp_path / name, b"new")
+        assert ((tmp_path / name).read_bytes(), mode(tmp_path / name)) == (b"new", wanted)
+        write_new(tmp_path / name, memoryview(b"small"), overwrite=True)
+        assert ((tmp_path / name).read_bytes(), mode(tmp_path / name)) == (b"small", wanted)
+    before = os.umask(0o027)
+    try:
+        fetch(tmp_path / "fresh", b"new")
+    finally:
+        os.umask(before)
+    assert mode(tmp_path / "fresh") == 0o640
+    assert names(tmp_path) == ["fresh", "key", "locked", "run.sh"]
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root may give files away")
+@pytest.mark.usefixtures("_both_ways")
+def test_the_file_that_is_replaced_leaves_its_owner(tmp_path: Path) -> None:
+    path = tmp_path / "f"
+    path.write_bytes(b"old")
+    os.chown(path, 4711, 4712)
+    fetch(path, b"new")
+    assert (path.stat().st_uid, path.stat().st_gid, path.read_bytes()) == (4711, 4712, b"new")
+
+
+@pytest.mark.usefixtures("_both_ways")
+def test_a_taken_name_is_replaced_only_when_asked(tmp_path: Path) -> None:
+    path = tmp_path / ("ü" * 127)
+    fetch(path, b"1", overwrite=False)
+    with pytest.raises(AlreadyExists):
+        fetch(path, b"2", overwrite=False)
+    assert path.read_bytes() == b"1"
+    with pytest.raises(AlreadyExists):
+        write_new(path, memoryview(b"3"), overwrite=False)
+    write_new(path, memoryview(b"4"), overwrite=True)
+    assert path.read_bytes() == b"4"
+    write_new(tmp_path / "empty", memoryview(b""), overwrite=False)
+    assert names(tmp_path) == ["empty", path.name]
+    with pytest.raises(IsADirectory):
+        NewFile(tmp_path)
+    with pytest.raises(NotFound):
+        NewFile(tmp_path / "none" / "f")
+    with pytest.raises(NotFound):
+        write_new(tmp_path / "none" / "f", memoryview(b"x"), overwrite=False)
+
+
+def test_what_a_killed_program_left_while_it_replaced_a_file_is_used_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "f"
+    path.write_bytes(b"old")
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "replace", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt))  # killed in between
+        with pytest.raises(KeyboardInterrupt):
+            fetch(path, b"killed")
+    assert len(names(tmp_path)) == 2
+    fetch(path, b"new")
+    assert (names(tmp_path), path.read_bytes()) == (["f"], b"new")
+
+
+def test_leftovers_without_a_living_writer_are_removed_where_files_need_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    without_unnamed_files(monkeypatch)
+    (tmp_path / ".f.0123456789ab.part").write_bytes(b"of a killed program")
+    (tmp_path / ".f.part").write_bytes(b"a person's")
+    alive = NewFile(tmp_path / "f")
+    held = [name for name in names(tmp_path) if name != ".f.part"]
+    assert len(held) == 1
+    assert held != [".f.0123456789ab.part"]
+    fetch(tmp_path / "f", b"new")
+    assert names(tmp_path) == sorted([".f.part", "f", *held])
+    alive.close()
+    assert names(tmp_path) == [".f.part", "f"]
+
+
+def test_a_new_file_that_another_program_takes_for_a_leftover_is_made_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    without_unnamed_files(monkeypatch)
+    flock, taken = fcntl.flock, list[str]()
+
+    def late(fd: int, how: int) -> None:
+        if taken:
+            return flock(fd, how)
+        taken.extend(names(tmp_path))
+        leftover = tmp_path / taken[0]
+        with leftover.open("r+b") as other:  # between the making and the lock
+            flock(other.fileno(), how)
+            try:
+                return flock(fd, how)
+            finally:
+                leftover.unlink()
+
+    monkeypatch.setattr(fcntl, "flock", late)
+    fetch(tmp_path / "f", b"new")
+    assert taken
+    assert (names(tmp_path), (tmp_path / "f").read_bytes()) == (["f"], b"new")
+
+
+def test_devices_and_pipes_are_told_from_files(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "link").symlink_to("/dev/null")
+    assert is_special(Path("/dev/null"))
+    assert is_special(tmp_path / "pipe")
+    assert is_special(tmp_path / "link")  # as /dev/stdout is one
+    assert not any(map(is_special, (tmp_path, tmp_path / "none")))
+
+
+def test_a_file_that_others_always_replace_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "f"
+    path.write_bytes(b"old")
+    monkeypatch.setattr(local_files, "_REPLACE_TRIES_MAX", 0)
+    with pytest.raises(LocalFileError, match="replaced by others"):
+        fetch(path, b"new")
+
+
+def test_the_library_takes_names_and_contents_as_people_have_them() -> None:
+    assert sources.opened("a/b") == sources.named("a/b") == Path("a/b")
+    stream = sources.opened(b"content")
+    assert not isinstance(stream, Path)
+    assert stream.read() == b"content"

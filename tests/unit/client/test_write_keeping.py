@@ -1,0 +1,119 @@
+"""Does a long put speak for itself until it is over, and is its last word the right one?"""
+
+from __future__ import annotations
+
+import threading
+from typing import cast
+
+import pytest
+
+from dfs.client.plan import ServerHealth
+from dfs.client.rpc.masters import Masters
+from dfs.client.write import allocation
+from dfs.client.write.allocation import KEPT_SIZE, SHARE, Allocator, ChunkReserve
+from dfs.clock import Deadline
+from dfs.errors import Conflict, NoQuorum
+from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
+from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, Done, KeepWrites, Message
+from dfs.net.parts import AllocatedChunk, ServerInfo
+from tests.support.in_process.chunk_server import soon, wait_until
+
+SERVER = ServerInfo(ServerId(b"s" * 16), "c1", "10.0.0.1:7421", "r", True)
+
+
+class ListeningMasters:
+    """Stands where dfs.client.rpc.masters.Masters stands: allocates chunks, and hears what is said of puts."""
+
+    def __init__(self, keep_within_s: float) -> None:
+        self.heard: list[Message] = []
+        self.answers: list[Exception] = []  # to the next words
+        self._keep_within_s = keep_within_s
+
+    def call(self, message: Message, _reply: type[Message], _deadline: Deadline, **_: bool) -> Message:
+        self.heard.append(message)
+        if not isinstance(message, Allocate):
+            if self.answers:
+                raise self.answers.pop(0)
+            return Done()
+        chunks = tuple(AllocatedChunk(new_chunk_handle(), b"token", (0,)) for _ in range(message.count))
+        within_s = cast(int, self._keep_within_s)  # a fraction here, so that nobody waits
+        return AllocateReply(chunks, (SERVER,), 1 << 26, 1, 86_400, 3600, within_s)
+
+    def said(self, kind: type[Message]) -> list[Message]:
+        return [message for message in self.heard if isinstance(message, kind)]
+
+
+def made(masters: ListeningMasters) -> Allocator:
+    return Allocator(ChunkReserve(cast(Masters, masters), ServerHealth()), 1, 10.0)
+
+
+def test_a_long_put_is_kept_until_it_ends_and_all_its_chunks_are_of_one_put() -> None:
+    masters = ListeningMasters(0.01)
+    allocator = made(masters)
+    first = allocator.take().handle
+    allocator.keep(KEPT_SIZE)
+    allocator.take()
+    wait_until(lambda: len(masters.said(KeepWrites)) > 2, soon())
+    allocator.end(is_abandoned=False)
+    assert set(masters.said(KeepWrites)) == {KeepWrites(first)}
+    assert not masters.said(AbandonWrites)
+    asked = masters.said(Allocate)
+    assert [cast(Allocate, request).first for request in asked] == [ChunkHandle(b""), first]
+    assert all(cast(Allocate, request).is_kept for request in asked)
+
+
+def test_a_put_that_fails_says_so_once_even_if_nobody_listens() -> None:
+    masters = ListeningMasters(1000)
+    allocator = made(masters)
+    first = allocator.take().handle
+    allocator.keep(KEPT_SIZE)
+    masters.answers = [NoQuorum("nobody leads")]
+    allocator.end(is_abandoned=True)
+    assert masters.heard[1:] == [AbandonWrites(first)]
+
+
+@pytest.mark.parametrize(
+    ("length", "keep_within_s"), [(KEPT_SIZE - 1, 1000), (KEPT_SIZE, 0)], ids=["small", "old masters"]
+)
+def test_others_start_no_thread_and_say_nothing(length: int, keep_within_s: float) -> None:
+    masters, before = ListeningMasters(keep_within_s), threading.active_count()
+    allocator = made(masters)
+    allocator.take()
+    allocator.keep(length)
+    assert threading.active_count() <= before
+    allocator.end(is_abandoned=True)
+    assert len(masters.heard) == 1
+
+
+def test_a_put_that_was_given_up_stores_nothing_more() -> None:
+    masters = ListeningMasters(0.01)
+    allocator = made(masters)
+    allocator.take()
+    masters.answers = [NoQuorum("for a moment"), Conflict("given up", given_up="yes")]
+    allocator.keep(KEPT_SIZE)
+    wait_until(lambda: not masters.answers, soon())
+    wait_until(lambda: allocator.lost is not None, soon())
+    for action in (allocator.take, allocator.check_commit_time):
+        with pytest.raises(Conflict, match="given up"):
+            action()
+    allocator.end(is_abandoned=True)
+
+
+def test_short_puts_that_wait_for_others_are_kept_by_one_thread_and_given_up_in_silence() -> None:
+    masters, before = ListeningMasters(0.01), threading.active_count()
+    reserve = ChunkReserve(cast(Masters, masters), ServerHealth())
+    puts = [Allocator(reserve, 1, 10.0) for _ in range(9)]
+    words = {KeepWrites(put.take().handle) for put in puts}
+    for put in puts:
+        put.keep(1, waits=True)
+    assert threading.active_count() <= before + 1
+    wait_until(lambda: set(masters.said(KeepWrites)) == words, soon())
+    for put in puts:
+        put.end(is_abandoned=True)
+    wait_until(lambda: threading.active_count() <= before, soon())
+    assert not masters.said(AbandonWrites)
+
+
+def test_some_words_may_be_lost() -> None:
+    assert 3 * SHARE < 1
+    assert allocation.KEPT_SIZE <= 1 << 26

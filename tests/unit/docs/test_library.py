@@ -1,0 +1,127 @@
+"""docs/reference/library.md tells what the docstrings tell. `make docs` writes it anew."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import textwrap
+from pathlib import Path
+
+from dfs.client import ClusterAccess, DfsClient, FileChecksum, ReadRules, filesystem
+from dfs.client.admin import ClusterAdmin, HandOver, MasterAnswer
+from dfs.client.appender import Appender
+from dfs.client.attributes import AttributeCalls
+from dfs.client.inspection import Inspection, NodeAnswer
+from dfs.client.locks import LockCalls
+from dfs.client.open_file import DfsFile
+from dfs.client.packs import PackEvents, PackItem
+from dfs.client.quotas import Quotas
+from dfs.client.read.chunks import ReadCounts
+from dfs.client.repacking import RepackReport
+from dfs.client.servers import ServerAdmin
+from dfs.client.snapshots import Change, Snapshots
+from dfs.client.transactions import Transaction
+from dfs.client.unpacking import UnpackEvents, UnpackItem
+from dfs.client.writer import DfsWriter
+from dfs.errors import ERRORS, DfsError
+from dfs.net.parts import FileStatus, MasterStatus, NewAttributes, QuotaStatus, SnapshotStatus, TrashEntry
+
+DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "library.md"
+BEGIN, END = "<!-- reference: generated -->\n", "<!-- end of reference -->"
+CLASSES: dict[str, tuple[type, ...]] = {
+    "Connect": (ClusterAccess, ReadRules),
+    "Files and directories": (DfsClient, LockCalls, AttributeCalls, NewAttributes),
+    "What the client hands out": (DfsFile, DfsWriter, Transaction, Appender, Snapshots, Quotas),
+    "What calls take and return": (
+        *(FileStatus, FileChecksum, TrashEntry, SnapshotStatus, Change, QuotaStatus, ReadCounts, RepackReport),
+        *(PackItem, PackEvents, UnpackItem, UnpackEvents),
+    ),
+    "For administrators": (ClusterAdmin, ServerAdmin, Inspection, MasterStatus, MasterAnswer, HandOver, NodeAnswer),
+}
+
+
+def text_of(thing: object) -> str:
+    """Return a docstring as Markdown: its paragraphs, each on one line."""
+    return "\n\n".join(" ".join(part.split()) for part in inspect.cleandoc(thing.__doc__ or "").split("\n\n"))
+
+
+def signature(name: str, call: object) -> str:
+    assert callable(call)
+    found = inspect.signature(call)
+    own = [item for item in found.parameters.values() if item.name != "self"]
+    shown = re.sub(r"(: |-> )'([^']*)'", r"\1\2", f"{name}{found.replace(parameters=own)}").replace(
+        "m.", ""
+    )  # the messages' module
+    return shown.replace("builtins.", "").removesuffix(" -> None")
+
+
+def members(cls: type) -> list[str]:
+    """Return what each public method and property is for, in the order of the source."""
+    lines = []
+    for name, member in vars(cls).items():
+        call = getattr(member, "__func__", member)  # of a class method
+        if name.startswith("_") or not (about := text_of(call)):
+            continue
+        if isinstance(member, property):
+            lines.append(f"- **`{name}`**: " + about.replace("\n\n", " "))
+        elif inspect.isfunction(call):
+            lines.append(f"- **`{signature(name, getattr(cls, name))}`**\n  " + about.replace("\n\n", "\n\n  "))
+    return lines
+
+
+def fields(cls: type) -> str:
+    """Return the fields of a record as its source has them; "" for any other class."""
+    source = textwrap.dedent(inspect.getsource(cls))
+    (node,) = ast.parse(source).body
+    assert isinstance(node, ast.ClassDef)
+    found = [item for item in node.body if isinstance(item, ast.AnnAssign)]
+    if not found:
+        return ""
+    lines = source.splitlines()[found[0].lineno - 1 : found[-1].end_lineno]
+    return "```python\n" + textwrap.dedent("\n".join(lines)) + "\n```"
+
+
+def described(cls: type) -> str:
+    call = f"`{signature(cls.__name__, cls)}`" if cls is DfsClient else ""
+    parts = (f"### {cls.__name__}", call, text_of(cls), fields(cls), "\n".join(members(cls)))
+    return "\n\n".join(part for part in parts if part)
+
+
+def errors() -> str:
+    lines = ["| error | code | also a | meaning |", "| --- | --- | --- | --- |"]
+    for cls in dict.fromkeys(ERRORS.values()):
+        builtin = next((f"`{base.__name__}`" for base in cls.__bases__ if base.__module__ == "builtins"), "")
+        about = text_of(cls).replace("\n\n", " ")
+        lines.append(f"| `{cls.__name__}` | `{cls.code}` | {builtin} | {about} |".replace(" |  |", " | |"))
+    return "\n".join(lines).replace(" |  |", " | |")
+
+
+def reference() -> str:
+    parts = [f"## {title}\n\n" + "\n\n".join(map(described, classes)) for title, classes in CLASSES.items()]
+    return "\n\n".join([*parts, "## Errors", text_of(DfsError), "\n".join(members(DfsError)), errors()]) + "\n\n"
+
+
+def written_anew(text: str) -> str:
+    before, _, rest = text.partition(BEGIN)
+    return before + BEGIN + "\n" + reference() + END + rest.partition(END)[2]
+
+
+def test_the_reference_is_what_the_docstrings_say() -> None:
+    text = DOCUMENT.read_text("utf-8")
+    assert text == written_anew(text), "run: make docs"
+
+
+def test_every_class_that_the_client_takes_or_returns_is_described() -> None:
+    told = {cls.__name__ for classes in CLASSES.values() for cls in classes}
+    named = {
+        name
+        for line in members(DfsClient)
+        for name in re.findall(r"\b[A-Z]\w+", line.partition("\n")[0])
+        if isinstance(getattr(filesystem, name, None), type) and getattr(filesystem, name).__module__.startswith("dfs")
+    }
+    assert {name for name in named if not name.endswith("Reply")} - told <= {"DfsError"}
+
+
+if __name__ == "__main__":
+    DOCUMENT.write_text(written_anew(DOCUMENT.read_text("utf-8")), "utf-8")

@@ -1,0 +1,261 @@
+"""Is nothing that a newer program wrote skipped, cut off or half applied, and can an older one come back until then?"""
+
+from __future__ import annotations
+
+import stat
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec import inspect
+
+from dfs import acl
+from dfs.errors import InvalidArgument, Overloaded, ProtocolError, Unsupported, VersionMismatch
+from dfs.feature_level import LEVEL, LEVEL_FIRST, LEVEL_IMPORTS
+from dfs.ids import ServerId, SessionId
+from dfs.master.export import export_lines, load_export
+from dfs.master.state import checkpoint, checkpoint_rows, machine, sessions
+from dfs.master.state.commands import Envelope, PutServer, RaiseLevel, SetBalance, decode_command, encode_command
+from dfs.master.state.machine import MasterState
+from dfs.master.state.sessions import SessionTable
+from dfs.net import messages as m
+from dfs.net.parts import CallId, FileFailure, NewAttributes, PackedFile
+
+SESSION = SessionId(b"s" * 16)
+
+
+def _call(sequence: int, first_unacked: int = 1) -> CallId:
+    return CallId(SESSION, sequence, first_unacked)
+
+
+def _entry(type_code: int, *fields: Any) -> bytes:
+    """Return what a newer program writes: a command with these fields."""
+    return msgspec.msgpack.encode(Envelope(5_000, type_code, msgspec.msgpack.encode(fields)))
+
+
+def _filled() -> MasterState:
+    state = MasterState()
+    state.apply(1_000, PutServer(ServerId(b"1" * 16), "c1", "h:1", "r"))
+    state.apply(1_000, m.MakeDirectory(_call(1), "/a"))
+    state.apply(1_000, m.SetQuota(_call(2), "/a", 5))
+    return state
+
+
+@contextmanager
+def _refused(state: MasterState, match: str) -> Iterator[None]:
+    """Expect that a master ends here, with words for its operator and with nothing changed."""
+    before = list(state.dump())
+    with pytest.raises(VersionMismatch, match=match) as caught:
+        yield
+    assert "upgrade this master" in str(caught.value)
+    assert list(state.dump()) == before
+
+
+# --- the log
+
+
+CALL = [SESSION, 3, 1]
+NEWER = {
+    "a command of its own": _entry(0x08FF, "/b"),
+    "a message that became a command": _entry(m.Ping.type_code),
+    "a field": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, "key=7"),
+    "a field of a part": _entry(m.MakeDirectory.type_code, [*CALL, "key 7"], "/b", False),
+    "a field behind empty ones": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, 0, "", 7),
+    "a field of the envelope": msgspec.msgpack.encode([5_000, SetBalance.type_code, b"\x91\x00", 1]),
+    "another type of a field": _entry(m.MakeDirectory.type_code, CALL, ["/b", "/c"]),
+    "a level": encode_command(5_000, RaiseLevel(LEVEL + 1)),
+}
+
+
+@pytest.mark.parametrize("what", NEWER)
+def test_what_a_newer_program_wrote_into_the_log_ends_the_master_before_it_applies_any_of_it(what: str) -> None:
+    state = _filled()
+    with _refused(state, "log|level"):
+        state.apply_encoded(NEWER[what])
+
+
+def test_a_newer_program_may_write_fields_that_say_nothing() -> None:
+    state, twin = _filled(), _filled()
+    state.apply_encoded(_entry(m.MakeDirectory.type_code, [*CALL, 0], "/b", False, None, "", False))
+    twin.apply(5_000, m.MakeDirectory(CallId(SESSION, 3, 1), "/b"))
+    assert list(state.dump()) == list(twin.dump())
+
+
+def _defaults(kind: inspect.Type) -> Iterator[tuple[str, object]]:
+    """Yield the optional fields of a type and of what it holds, with their defaults."""
+    if isinstance(kind, inspect.StructType):
+        for field in kind.fields:
+            if field.default is not msgspec.NODEFAULT:
+                yield f"{kind.cls.__name__}.{field.name}", field.default
+            yield from _defaults(field.type)
+    elif isinstance(kind, inspect.VarTupleType | inspect.ListType):
+        yield from _defaults(kind.item_type)
+
+
+def test_optional_fields_of_what_is_replicated_are_empty_so_that_older_masters_may_leave_them_out() -> None:
+    tables = (checkpoint_rows.Start, checkpoint_rows.End, *checkpoint._TAKERS)
+    kinds = inspect.multi_type_info([*machine._HANDLERS, *tables])
+    full = {name for kind in kinds for name, default in _defaults(kind) if default}
+    old = {"SetOptions.orphan_grace_ms", "Start.orphan_grace_ms", "SetQuota.names", "SetQuota.stored_size"}
+    assert full == old, "only these are older than this rule"
+
+
+def test_the_fields_that_commands_got_since_they_were_made_are_optional() -> None:
+    assert decode_command(_entry(SetBalance.type_code, 1)) == (5_000, SetBalance(1))
+
+
+def test_a_command_that_no_master_could_read_never_gets_into_the_log() -> None:
+    broken: Any = "every hour"
+    with pytest.raises(ProtocolError, match="SetBalance"):
+        encode_command(1_000, SetBalance(broken))
+
+
+# --- levels
+
+
+def test_a_level_is_kept_never_falls_and_outlives_a_dump_and_an_export() -> None:
+    state, loaded = _filled(), MasterState()
+    assert state.level == LEVEL_FIRST
+    for level in (LEVEL, LEVEL_FIRST):
+        assert state.apply_encoded(encode_command(2_000, RaiseLevel(level))) == m.Done()
+        assert state.level == LEVEL
+    loaded.load(state.dump())
+    exported = load_export(export_lines(state.dump(), cluster="c", log_index=1), "it")
+    assert (loaded.level, exported.level) == (LEVEL, LEVEL)
+    assert list(loaded.dump()) == list(state.dump())
+
+
+def test_an_imported_state_knows_it_from_its_level_on_and_passes_it_on() -> None:
+    state = _filled()
+    for level in (LEVEL_FIRST, LEVEL_IMPORTS):
+        state.apply(2_000, RaiseLevel(level))
+        imported, loaded = load_export(export_lines(state.dump(), cluster="c", log_index=1), "it"), MasterState()
+        loaded.load(imported.dump())
+        assert loaded.is_imported == (level >= LEVEL_IMPORTS), "older programs know no such thing"
+        assert not state.is_imported
+
+
+def test_a_call_that_older_masters_do_not_know_waits_for_its_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "SINCE", {m.Touch: LEVEL})
+    state = _filled()
+    state.require_level(m.MakeDirectory(_call(3), "/b"))
+    with pytest.raises(Unsupported, match="dfs admin finish-upgrade"):
+        state.require_level(m.Touch(_call(3), "/b"))
+    state.apply(2_000, RaiseLevel(LEVEL))
+    state.require_level(m.Touch(_call(3), "/b"))
+
+
+@pytest.mark.parametrize("name", [acl.ACCESS, acl.DEFAULT])
+@pytest.mark.parametrize("masks", [1, 2, 100])
+def test_a_list_of_rights_that_could_change_the_type_of_a_file_never_gets_into_the_log(masks: int, name: str) -> None:
+    kinds = acl.OWNER, acl.OWNING_GROUP, acl.OTHERS, *[acl.MASK] * masks
+    value = acl.VERSION + b"".join(struct.pack("<HHI", kind, 7, 0) for kind in kinds)
+    new = NewAttributes(xattrs=((name, value),))
+    for command in (
+        m.SetAttributes(_call(3), "/a", new),
+        m.CreateFile(_call(3), "/b", new),
+        m.CommitMany(_call(3), (), (PackedFile("/b", ()), PackedFile("/b", (), attributes=new)), 2),
+    ):
+        state = _filled()
+        state.apply(2_000, RaiseLevel(LEVEL))
+        if masks > 1:
+            with pytest.raises(InvalidArgument, match="mask"):
+                state.require_level(command)
+        else:
+            state.require_level(command)
+            state.apply(2_000, command)
+            assert {stat.S_IFMT(entry.mode) for entry in state.list_tree("/", "", 9)[0]} <= {stat.S_IFDIR, stat.S_IFREG}
+
+
+def test_a_default_list_that_nothing_could_be_made_with_never_gets_into_the_log() -> None:
+    state = _filled()
+    state.apply(2_000, RaiseLevel(LEVEL))
+    for value in (b"garbage", acl.VERSION, acl.VERSION + struct.pack("<HHI", acl.OWNER, 7, 0)):
+        with pytest.raises(InvalidArgument, match="access control list"):
+            state.require_level(m.SetAttributes(_call(3), "/a", NewAttributes(xattrs=((acl.DEFAULT, value),))))
+
+
+def test_masters_that_word_their_errors_differently_refuse_the_same_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "RESULTS_SIZE_MAX", 100_000)
+
+    def refused(text: str) -> list[int]:
+        table, found = SessionTable(), []
+        table.level = LEVEL
+        for sequence in range(1, 10):
+            try:
+                table.begin(_call(sequence), 5)
+            except Overloaded:
+                found.append(sequence)
+            else:
+                failures = (FileFailure(number, "conflict", text) for number in range(50))
+                table.finish(_call(sequence), m.CommitManyReply(tuple(failures)))
+        return found
+
+    assert refused("no") == refused("it cannot be done, " * 15) == [5, 6, 7, 8, 9]
+
+
+# --- dumps
+
+
+def _decoded(state: MasterState) -> list[Any]:
+    return [msgspec.msgpack.decode(piece) for piece in state.dump()]
+
+
+def _with_start(pieces: list[Any]) -> None:
+    pieces[0][1] = LEVEL + 1
+
+
+def _with_counter(pieces: list[Any]) -> None:
+    pieces[0].append(7)
+
+
+def _with_column(pieces: list[Any]) -> None:
+    (quotas,) = [piece for piece in pieces if piece[0] == 10]
+    quotas[1] = [[*row, "owner=7"] for row in quotas[1]]
+
+
+def _with_table(pieces: list[Any]) -> None:
+    pieces.insert(-1, [99, []])
+
+
+@pytest.mark.parametrize("change", [_with_start, _with_counter, _with_column, _with_table])
+def test_a_dump_of_a_newer_program_ends_the_master_and_changes_nothing(change: Any) -> None:
+    state, pieces = _filled(), _decoded(_filled())
+    change(pieces)
+    with _refused(state, "dumped state"):
+        state.load(map(msgspec.msgpack.encode, pieces))
+    with _refused(state, "dumped state"):
+        loading = state.begin_load(map(msgspec.msgpack.encode, pieces))
+        while not loading.step():
+            pass
+    with _refused(state, "dumped state"):
+        list(export_lines(map(msgspec.msgpack.encode, pieces), cluster="c", log_index=1))
+
+
+def test_an_export_of_a_newer_program_is_refused() -> None:
+    lines = list(export_lines(_filled().dump(), cluster="c", log_index=1))
+    header = msgspec.json.decode(lines[0])
+    lines[0] = msgspec.json.encode({**header, "level": LEVEL + 1}) + b"\n"
+    with pytest.raises(VersionMismatch, match="it cannot be imported"):
+        load_export(lines, "it")
+
+
+# --- a master that cannot go on
+
+
+@pytest.mark.parametrize("error", [MemoryError, RecursionError])
+@pytest.mark.parametrize("command", [m.Touch(_call(3), "/a/f"), PutServer(ServerId(b"2" * 16), "c2", "h:2", "r")])
+def test_what_only_one_master_meets_ends_it_and_is_no_reply(
+    error: type[Exception], command: m.Message, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def short(*_: object) -> None:
+        raise error
+
+    state = _filled()
+    monkeypatch.setattr(type(state._parts.namespace), "create_file", short)
+    monkeypatch.setattr(type(state._parts.servers), "put", short)
+    with pytest.raises(error):
+        state.apply_encoded(encode_command(2_000, command))

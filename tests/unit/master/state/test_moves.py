@@ -1,0 +1,188 @@
+"""Is a file found again wherever others moved it? The judge is the tree itself, walked whole."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from dfs.feature_level import LEVEL
+from dfs.ids import SessionId
+from dfs.master.state import moves
+from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.machine import MasterState
+from dfs.net import messages as m
+from dfs.net.parts import CallId, Kind
+
+SESSION = SessionId(b"s" * 16)
+
+
+class Tree:
+    """A state whose files and directories are changed at random."""
+
+    def __init__(self, rng: Random) -> None:
+        self.state, self.rng, self.sequence = MasterState(), rng, 0
+        for path in ("/a", "/a/b", "/a/b/c", "/d", "/d/e"):
+            self.apply(m.MakeDirectory, path)
+            self.apply(m.Touch, f"{path}/f")
+
+    def apply(self, kind: type[m.Mutation], *arguments: object) -> m.Message:
+        self.sequence += 1
+        return self.state.apply(1_000 + self.sequence, kind(CallId(SESSION, self.sequence, self.sequence), *arguments))
+
+    def inodes(self) -> dict[str, int]:
+        found, stack = {}, ["/"]
+        while stack:
+            above = stack.pop()
+            for entry in self.state.list_directory(above, "", 100)[0]:
+                path = f"{above.rstrip('/')}/{entry.path}"
+                found[path] = entry.inode
+                if entry.kind is Kind.DIRECTORY:
+                    stack.append(path)
+        return found
+
+    def change(self) -> None:
+        rng, paths = self.rng, sorted(self.inodes())
+        if not paths or rng.random() < 0.2:
+            self.apply(m.MakeDirectory, f"/{rng.choice('adx')}")
+            self.apply(m.Touch, f"/{rng.choice('adx')}/f")
+            return
+        source, target = rng.choice(paths), f"{rng.choice(['', *paths])}/{rng.choice('abcf')}"
+        if rng.random() < 0.15:
+            self.apply(m.Delete, source, True, rng.random() < 0.5)
+        else:
+            self.apply(m.Rename, source, target, True)
+
+
+def seen(found: dict[str, int], path: str) -> m.SeenFile:
+    above = [path]
+    while parent := above[-1].rpartition("/")[0]:
+        above.append(parent)
+    return m.SeenFile(path, tuple(found[place] for place in above))
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_file_is_found_wherever_it_was_moved(seed: int) -> None:
+    tree = Tree(Random(seed))
+    for _ in range(25):
+        before = tree.inodes()
+        for _ in range(tree.rng.randint(1, 6)):
+            tree.change()
+        now = {inode: path for path, inode in tree.inodes().items()}
+        files = [seen(before, path) for path in before]
+        reply = tree.state.find_files(m.FindFiles(tuple(files)))
+        assert reply.paths == tuple(now.get(file.inodes[0], "") for file in files)
+
+
+def test_a_file_is_found_by_who_does_not_know_the_directories_above() -> None:
+    """As a mounted folder, once others have moved a file that is open there."""
+    tree = Tree(Random(1))
+    file = m.SeenFile("/a/b/f", seen(tree.inodes(), "/a/b/f").inodes[:1])
+    for source, target in (("/a", "/c"), ("/c", "/a"), ("/a/b", "/d/b"), ("/d", "/moved")):
+        tree.apply(m.Rename, source, target)
+    tree.apply(m.MakeDirectory, "/a/b")
+    tree.apply(m.Touch, "/a/b/f")
+    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/moved/b/f",)
+    tree.apply(m.Delete, "/moved", True)
+    assert tree.state.find_files(m.FindFiles((file,))).paths == (None,)
+
+
+def test_what_was_forgotten_is_not_taken_for_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "MOVES_MAX", 1)
+    tree = Tree(Random(1))
+    file = seen(tree.inodes(), "/a/b/f")
+    tree.apply(m.Rename, "/a/b", "/moved")
+    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/moved/f",)
+    tree.apply(m.Delete, "/d", True)
+    assert tree.state.find_files(m.FindFiles((file,))).paths == (None,)
+
+
+def test_a_file_that_left_a_directory_unseen_is_not_deleted_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "MOVES_MAX", 1)
+    for is_loaded in (False, True):
+        tree = Tree(Random(1))
+        tree.state.apply(1_000, RaiseLevel(LEVEL))
+        file = seen(tree.inodes(), "/a/b/f")
+        before = tree.state.find_files(m.FindFiles((file,))).as_of_us
+        tree.apply(m.Rename, "/a/b/f", "/f")
+        after = tree.state.find_files(m.FindFiles((file,))).as_of_us
+        if is_loaded:
+            tree.state.load(list(tree.state.dump()))
+        tree.apply(m.Delete, "/a/b", True)
+        assert tree.state.find_files(m.FindFiles((file,), before)).paths == (None,)
+        another = m.SeenFile("/a/b/g", (1 << 40, *file.inodes[1:]))
+        assert tree.state.find_files(m.FindFiles((another,), after)).paths == ("",)
+
+
+def test_a_file_in_a_directory_that_is_brought_back_is_not_deleted() -> None:
+    tree = Tree(Random(1))
+    file = seen(tree.inodes(), "/a/b/f")
+    tree.apply(m.Rename, "/a/b", "/d/b")
+    deleted = tree.apply(m.Delete, "/d", True)
+    assert isinstance(deleted, m.DeleteReply)
+    assert tree.state.find_files(m.FindFiles((file,))).paths == ("",)
+    tree.apply(m.Undelete, "/d", deleted.trash_id)
+    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/d/b/f",)
+
+
+def test_a_file_in_a_snapshot_stays_where_it_is() -> None:
+    tree = Tree(Random(1))
+    inodes = seen(tree.inodes(), "/a/b/f").inodes
+    tree.apply(m.CreateSnapshot, "/a", "kept")
+    tree.apply(m.Delete, "/a/b/f")
+    kept = m.SeenFile("/a/.snapshot/kept/b/f", inodes)
+    assert tree.state.find_files(m.FindFiles((kept,))).paths == (None,)
+
+
+def test_a_file_that_a_snapshot_brought_back_is_not_deleted() -> None:
+    tree = Tree(Random(1))
+    tree.apply(m.CreateSnapshot, "/a", "kept")
+    tree.apply(m.Delete, "/a/b/f")
+    tree.apply(m.RestoreSnapshot, "/a", "kept", "b/f")
+    file = seen(tree.inodes(), "/a/b/f")
+    tree.apply(m.Rename, "/a/b", "/moved")
+    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/moved/f",)
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("others_fate", ["/elsewhere", ""])
+def test_a_file_is_not_taken_for_another_one_with_its_inode(others_fate: str, is_loaded: bool) -> None:
+    """Which a snapshot brought back after it had been moved away."""
+    tree = Tree(Random(1))
+    tree.apply(m.CreateSnapshot, "/a", "kept")
+    tree.apply(m.Rename, "/a/b/f", "/original")
+    tree.apply(m.RestoreSnapshot, "/a", "kept", "b/f")
+    if is_loaded:
+        tree.state.load(list(tree.state.dump()))
+    found = tree.inodes()
+    files = seen(found, "/a/b/f"), seen(found, "/original")
+    assert files[0].inodes[0] == files[1].inodes[0]
+    before = tree.state.find_files(m.FindFiles(files)).as_of_us
+    tree.apply(*((m.Rename, "/original", others_fate) if others_fate else (m.Delete, "/original")))
+    tree.apply(m.Rename, "/a/b", "/moved")
+    assert tree.state.find_files(m.FindFiles(files, before)).paths == ("/moved/f", others_fate)
+    tree.apply(m.Delete, "/moved", True)
+    assert tree.state.find_files(m.FindFiles(files, before)).paths == (None, others_fate)
+
+
+def test_a_file_that_was_moved_twice_is_found_after_a_load() -> None:
+    tree = Tree(Random(1))
+    tree.state.load(list(tree.state.dump()))
+    file = seen(tree.inodes(), "/a/b/f")
+    for source, target in (("/a/b/f", "/g"), ("/g", "/d/g"), ("/d", "/moved")):
+        tree.apply(m.Rename, source, target)
+    assert tree.state.find_files(m.FindFiles((file,))).paths == ("/moved/g",)
+
+
+def test_a_file_is_found_though_links_are_where_it_was() -> None:
+    tree = Tree(Random(1))
+    tree.state.apply(1_000, RaiseLevel(LEVEL))
+    files = tuple(seen(tree.inodes(), path) for path in ("/a/b/c/f", "/d/e/f"))
+    tree.apply(m.Rename, "/a/b", "/moved")
+    tree.apply(m.MakeDirectory, "/a/b/c", True)
+    tree.apply(m.CreateFile, "/a/b/c/f", None, True, False, b"/elsewhere/g")
+    tree.apply(m.Rename, "/d/e", "/e")
+    tree.apply(m.CreateFile, "/d/e", None, True, False, b"/e")
+    assert tree.state.find_files(tree.state.followed(m.FindFiles(files))).paths == ("/moved/c/f", "/e/f")
+    tree.state.load(list(tree.state.dump()))  # what was renamed is forgotten, and the link still leads there
+    assert tree.state.find_files(tree.state.followed(m.FindFiles(files))).paths == (None, "/e/f")

@@ -1,0 +1,158 @@
+"""Does a log with every command give the same state for ever, byte for byte?
+
+tests/data/log_level_N.msgpack has logs whose entries have the checksum of the dump after them, as it was with the
+program that brought level N: commit a39331f for the first one, c6b3470 for the second.
+
+A difference parts masters in the middle of an upgrade: behaviour changes behind `if parts.level >= n` only. The texts
+of errors count, too, on the first level, which limits kept results by their bytes. Those commits' programs made the
+files (in a39331f `tests.support.doubles` is called `dfs.testing`):
+
+    git worktree add ../then c6b3470 && cp tests/unit/master/state/test_replay.py ../then/tests/unit
+    (cd ../then && PYTHONPATH=. python tests/unit/master/state/test_replay.py 2) && cp
+    ../then/tests/data/log_* tests/data
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+
+from dfs.checksum import crc32c
+from dfs.ids import ChunkHandle, SessionId
+from dfs.master.state import commands, machine
+from dfs.master.state.machine import MasterState
+from dfs.net import messages as m
+from dfs.net import parts
+from dfs.net.parts import AppenderState, CallId
+from tests.support.doubles.naive_snapshots import NaiveWholeState
+from tests.support.doubles.state_commands import KEEP_MS, SERVERS, SESSIONS, Chooser
+
+FILES = {level: Path(__file__).parents[3] / "data" / f"log_level_{level}.msgpack" for level in (1, 2)}
+LOGS, STEPS = 8, 100
+ENTRY_MAX = 2_000  # bytes: long attributes would make the files long
+KEPT_RESULTS = 6  # the table of a dump that has the texts of errors
+
+
+def _digest(state: MasterState, level: int) -> int:
+    crc = 0
+    for piece in state.dump():
+        if level == 1 or msgspec.msgpack.decode(piece)[0] != KEPT_RESULTS:
+            crc = crc32c(piece, crc)
+    return crc
+
+
+@pytest.mark.parametrize("level", FILES)
+def test_a_log_of_a_level_gives_the_state_that_it_gave_to_the_programs_that_brought_the_level(level: int) -> None:
+    done: set[type[m.Message]] = {commands.RaiseLevel}  # it ends the first level
+    for log in msgspec.msgpack.decode(FILES[level].read_bytes(), type=list[list[tuple[bytes, int]]]):
+        state = MasterState()
+        for entry, digest in log:
+            reply = state.apply_encoded(entry)
+            command = commands.decode_command(entry)[1]
+            assert _digest(state, level) == digest, (
+                f"the state is another one since {command} was answered with {reply}"
+            )
+            if not isinstance(reply, m.ErrorReply):
+                done.add(type(command))
+        assert state.fault is None
+        state.check_invariants()
+    assert done == {kind for kind in machine._HANDLERS if machine.SINCE.get(kind, 1) <= level}, (
+        "a command is not proved"
+    )
+
+
+# --- how the files were made
+
+
+def _history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:
+    """Yield random commands that mean something, then those about tails and time, with their moments."""
+    rng, judge, now_ms = Random(seed), NaiveWholeState(trash_keep_ms=KEEP_MS, replication=2), 1_000
+    sequences = dict.fromkeys(SESSIONS, 0)
+    duties = [
+        commands.SetOptions(KEEP_MS, 2),
+        *(commands.PutServer(server_id, "c", "h:1", "rack") for server_id in SERVERS[:3]),
+    ]
+    if level > 1:
+        duties.insert(0, commands.RaiseLevel(level))
+    chooser = Chooser(rng, judge)
+    for _ in range(STEPS):
+        if duties:
+            command: m.Message = duties.pop(0)
+        else:
+            make, session, passed_ms, _ = chooser.step()
+            now_ms += passed_ms
+            if isinstance(make, m.Message):
+                command = make
+            else:
+                sequences[session] += 1
+                command = make(CallId(session, sequences[session], max(1, sequences[session] - 3)))
+                if len(m.encode(command)) > ENTRY_MAX:
+                    continue
+        yield now_ms, command
+        judge.apply(now_ms, command)
+    handles = [ChunkHandle((1 << 120 | number).to_bytes(16, "big")) for number in range(3)]
+    yield now_ms, commands.SetOptions(KEEP_MS, 2, 253_402_300_799_999)
+    yield now_ms, commands.PutServer(SERVERS[0], "c", "h:1", "")
+    for number, handle in enumerate(handles):
+        path = f"/appended {number}"
+        yield now_ms, commands.BeginTail(path, 0, 0, handle, tuple(SERVERS[:1]), 1 << 20, bool(number))
+        yield now_ms + 1, m.Delete(CallId(SessionId(bytes([number]) * 16), 1, 1), path)
+        appender = AppenderState(b"a" * 16, 7, (0, 5))
+        yield (
+            now_ms + 2,
+            commands.CommitTail(path, handle, number * 5, 9, tuple(SERVERS[: min(number, 1)]), (appender,), ()),
+        )
+    calls = (CallId(SessionId(b"t" * 16), number, number) for number in itertools.count(1))
+    yield now_ms, m.MakeDirectory(next(calls), "/kept/inside", parents=True)
+    yield now_ms, m.CreateSnapshot(next(calls), "/kept", "s")
+    yield now_ms, m.RemoveDirectory(next(calls), "/kept/inside")
+    yield now_ms, m.RestoreSnapshot(next(calls), "/kept", "s", "", "before")
+    yield now_ms, m.RemoveSnapshot(next(calls), "/kept", "s")
+    yield now_ms, commands.PutServer(SERVERS[3], "c", "h:2", "")
+    yield now_ms, commands.ForgetServer(SERVERS[3])
+    yield from ((now_ms, command) for command in (_about_clients(calls) if level > 1 else ()))
+    for passed_ms in (10, 10**6, 10**9):
+        yield now_ms + passed_ms, commands.ForgetAppenders(10**5, 2)
+        yield now_ms + passed_ms, commands.ExpireTrash(3)
+        yield now_ms + passed_ms, commands.ExpireSessions(10**5, 2)
+
+
+def _about_clients(calls: Iterator[CallId]) -> Iterator[m.Message]:
+    """Yield commands about locks and writers, and the one that random ones rarely get right."""
+    one, other = b"1" * 16, b"2" * 16
+    for is_flock in (False, True):
+        yield m.LockFile(next(calls), one, parts.FileLock(9, 1, is_flock, False, 0, 100), True)
+        yield m.LockFile(next(calls), other, parts.FileLock(9, 1, is_flock, False, 50, 200, 5), True)
+        yield m.LockFile(next(calls), one, parts.FileLock(9, 1, is_flock, True, 10, 60))
+        yield m.UnlockFile(next(calls), other, parts.FileLock(9, 1, is_flock, False, 70, 80))
+    yield m.KeepLocks(next(calls), other)
+    yield commands.ExpireLocks(1_000, 700, 1)
+    yield m.KeepLocks(next(calls), one)
+    yield commands.ExpireLocks(1_000, 700, 1)
+    yield m.KeepLocks(next(calls), one, True)
+    yield m.Concat(next(calls), "/appended 1", ("/appended 2",))
+    yield commands.BeginLife(7)
+    yield commands.GiveUpWrites((3, 4))
+    yield commands.GiveUpWrites((), 1_500, (3, 5))
+
+
+def _write(level: int) -> None:
+    logs = []
+    for seed in range(LOGS):
+        state, log = MasterState(), []
+        for now_ms, command in _history(seed, level):
+            entry = commands.encode_command(now_ms, command)
+            state.apply_encoded(entry)
+            log.append((entry, _digest(state, level)))
+        logs.append(log)
+    FILES[level].write_bytes(msgspec.msgpack.encode(logs))
+
+
+if __name__ == "__main__":
+    _write(int(sys.argv[1]))

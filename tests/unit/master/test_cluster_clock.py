@@ -1,0 +1,221 @@
+"""Does one wrong clock among masters and chunk servers change nothing, and does status tell of it?"""
+
+from __future__ import annotations
+
+import math
+from unittest.mock import Mock
+
+import pytest
+
+from dfs.feature_level import LEVEL_FIRST
+from dfs.master import cluster_clock
+from dfs.master.cluster_clock import ALONE_AFTER_S, MEMORY_S, TOLERANCE_MS, ClusterClock, bounds_of
+from dfs.master.duties import GarbageDuty, OptionsDuty, TrashDuty, all_duties
+from dfs.net.auth import Rights, check_token
+from dfs.net.messages import (
+    Delete,
+    GetClusterStatus,
+    GetClusterStatusReply,
+    GetMasterStatus,
+    GetMasterStatusReply,
+    Heartbeat,
+    HeartbeatReply,
+    Locate,
+    LocateReply,
+    Ping,
+    Pong,
+    RegisterServer,
+)
+from dfs.net.parts import DiskReport
+from dfs.testing.clock import FakeClock
+from tests.support.in_process.healing import run
+from tests.support.in_process.masters import MasterTrio, PretendServer
+
+DAY_S = 86400
+DAY_MS = DAY_S * 1000
+
+
+@pytest.mark.parametrize(
+    ("others", "bounds"),
+    [
+        ([], (-math.inf, math.inf)),
+        ([5], (-math.inf, math.inf)),  # two clocks: nobody knows which is wrong
+        ([5, 1], (1, 5)),
+        ([1, 2, 9], (1, 9)),
+        ([9, 1, 3, 2], (2, 3)),
+        ([1, 2, 3, 4, 5], (2, 4)),
+    ],
+)
+def test_a_clock_is_outvoted_by_a_majority_only(others: list[float], bounds: tuple[float, float]) -> None:
+    assert bounds_of(others) == bounds
+    for side, bound in zip((-1, 1), bounds, strict=True):
+        if math.isfinite(bound):
+            against = sum(side * other >= side * bound for other in others)  # of a clock that is a little further
+            assert len(others) + 1 - against > (len(others) + 1) / 2
+
+
+def clock_among(*ahead_s: float, own_s: float = 0.0) -> tuple[FakeClock, ClusterClock, int]:
+    """Return a clock that is `own_s` ahead among others, and the true time."""
+    own = FakeClock()
+    true_ms = own.wall_ms()
+    clock = ClusterClock(own)
+    for number, seconds in enumerate(ahead_s):
+        clock.note(f"n{number}", true_ms + round(seconds * 1000))
+    own.step_wall(own_s)
+    return own, clock, true_ms
+
+
+@pytest.mark.parametrize("wrong_s", [-400 * DAY_S, -2 * DAY_S, 5 * 3600, 400 * DAY_S])
+def test_the_cluster_keeps_its_time_whoever_is_wrong(wrong_s: int) -> None:
+    for others, own_s in [((0, 0), wrong_s), ((wrong_s, 0), 0), ((wrong_s, 0, 0, 0), 0), ((0, 0, 0, 0), wrong_s)]:
+        own, clock, true_ms = clock_among(*others, own_s=own_s)
+        assert abs(clock.wall_ms() - true_ms) <= TOLERANCE_MS
+        before_ms = clock.wall_ms()
+        own.advance(7)
+        assert clock.wall_ms() == before_ms + 7_000, "it goes on between two words of the others"
+
+
+def test_clocks_that_are_nearly_alike_leave_the_own_time_as_it_is() -> None:
+    own, clock, _ = clock_among(-2, 3, 1, own_s=-1)
+    assert clock.wall_ms() == own.wall_ms()
+
+
+def test_a_clock_that_was_not_heard_for_long_has_no_say() -> None:
+    own, clock, _ = clock_among(0, 0, own_s=DAY_S)
+    assert clock.wall_ms() != own.wall_ms()
+    own.advance(MEMORY_S + 1)
+    clock.note("n0", own.wall_ms())
+    assert clock.wall_ms() == own.wall_ms()
+
+
+def test_the_clocks_of_many_servers_are_not_compared_at_each_word_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    compare = Mock(wraps=bounds_of)
+    monkeypatch.setattr(cluster_clock, "bounds_of", compare)
+    own, clock, true_ms = clock_among(*[0.0] * 1000, own_s=DAY_S)
+    assert compare.call_count < 500
+    own.advance(2)
+    clock.note("n0", true_ms + 2000)
+    assert abs(clock.wall_ms() - true_ms - 2000) <= TOLERANCE_MS
+
+
+def test_a_suspended_master_knows_the_time_when_it_wakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its monotonic clock stood still, and its time of day is wrong; the clock that counts suspends tells."""
+    own, slept_s = FakeClock(), 0.0
+    monkeypatch.setattr(cluster_clock, "SYSTEM_CLOCK", own)
+    monkeypatch.setattr(cluster_clock, "boot_s", lambda: own.monotonic() + slept_s)
+    clock = ClusterClock(own)
+    true_ms = own.wall_ms()
+    for node in ("m2", "m3"):
+        clock.note(node, true_ms)
+    slept_s = 1_800.0
+    assert abs(clock.wall_ms() - (true_ms + 1_800_000)) <= TOLERANCE_MS
+
+
+# --- in the masters -----------------------------------------------------------------------------------
+
+
+async def beat(server: PretendServer, clock_ms: int) -> HeartbeatReply:
+    """Tell a time of day, as newer chunk servers do."""
+    size, free = 2 * server.free, server.free
+    disks = (DiskReport("/data", size, free, 0, "ok"),)
+    message = Heartbeat(server.server_id, server.incarnation, size, free, 0, 0, disks, clock_ms=clock_ms)
+    return await server.trio.expect(HeartbeatReply, message)
+
+
+async def started() -> tuple[MasterTrio, list[PretendServer]]:
+    """Return masters with three chunk servers, whose clocks are right; trash is kept for a day."""
+    trio = await MasterTrio(trash_keep_s=float(DAY_S)).start()
+    servers = [PretendServer(trio, number) for number in range(1, 4)]
+    for server in servers:
+        await server.join()
+        await beat(server, trio.clock.wall_ms())
+    return trio, servers
+
+
+async def do_duties(trio: MasterTrio) -> None:
+    service = trio.leader
+    for duty in all_duties(
+        config=trio.config,
+        state=service.state,
+        view=service.view,
+        reports=service.reports,
+        leadership=service.leadership,
+        clock=trio.clock,  # the daemon hands its machine's clock in
+    ):
+        if isinstance(duty, (OptionsDuty, TrashDuty, GarbageDuty)):
+            await duty.run_once()
+
+
+def test_a_leader_whose_clock_is_days_ahead_expires_nothing_early() -> None:
+    async def test() -> None:
+        trio, servers = await started()
+        await do_duties(trio)
+        await trio.store("/f")
+        await trio.ask(Delete(trio.call(), "/f"))
+        true_ms = trio.clock.wall_ms()
+        trio.clock.step_wall(10 * DAY_S)
+        await do_duties(trio)
+        assert trio.leader.state.trash_count == 1
+        assert trio.leader.state.clock_ms <= true_ms + 2 * TOLERANCE_MS
+        reply = await beat(servers[0], true_ms)
+        assert abs(reply.clock_ms - true_ms) <= TOLERANCE_MS
+
+    run(test())
+
+
+@pytest.mark.parametrize("wrong_s", [-2 * DAY_S, 2 * DAY_S])
+def test_tokens_of_a_leader_with_a_wrong_clock_are_good_by_a_right_one(wrong_s: int) -> None:
+    async def test() -> None:
+        trio, _ = await started()
+        (handle,) = await trio.store("/f")
+        true_ms = trio.clock.wall_ms()
+        trio.clock.step_wall(wrong_s)
+        found = await trio.expect(LocateReply, Locate("/f"))
+        check_token(trio.key, found.extents[0].token, handle, Rights.READ, true_ms)
+        with pytest.raises(Exception, match="expired"):
+            check_token(trio.key, found.extents[0].token, handle, Rights.READ, true_ms + DAY_MS)
+
+    run(test())
+
+
+def test_a_master_that_has_just_started_takes_the_state_not_far_ahead_before_it_heard_others() -> None:
+    """The state's clock never goes back: what a wrong one expires in the first second is gone."""
+
+    async def test() -> None:
+        trio, _ = await started()
+        state_ms = trio.leader.state.clock_ms
+        trio.clock.step_wall(10 * DAY_S)
+        await trio.start_master("m2")
+        trio.group.elect("m2")
+        await do_duties(trio)
+        assert trio.leader.state.clock_ms == state_ms
+        trio.clock.advance(ALONE_AFTER_S + 1)
+        await do_duties(trio)
+        assert trio.leader.state.clock_ms == trio.clock.wall_ms(), "alone, it has to believe its own"
+
+    run(test())
+
+
+def test_status_tells_whose_clock_is_wrong() -> None:
+    async def test() -> None:
+        trio, servers = await started()
+        true_ms = trio.clock.wall_ms()
+        await beat(servers[1], true_ms - 5 * 3_600_000)
+        reply = await trio.expect(GetClusterStatusReply, GetClusterStatus())
+        assert [status.clock_ahead_ms for status in reply.servers] == [0, -5 * 3_600_000, 0]
+        trio.clock.step_wall(DAY_S)
+        master = await trio.expect(GetMasterStatusReply, GetMasterStatus())
+        pong = await trio.expect(Pong, Ping())
+        assert master.master.clock_ms == pong.now_ms == true_ms + DAY_MS, "its own, as wrong as it is"
+
+    run(test())
+
+
+def test_status_tells_which_level_the_program_of_each_server_understands() -> None:
+    async def test() -> None:
+        trio, (_, newer, _) = await started()
+        identity = newer.server_id, newer.name, newer.address, newer.rack
+        await trio.ask(RegisterServer(*identity, b"restart", 2 * newer.free, level=7))
+        assert [server.level for server in trio.leader.cluster_view().servers] == [LEVEL_FIRST, 7, LEVEL_FIRST]
+
+    run(test())

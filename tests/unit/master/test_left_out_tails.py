@@ -1,0 +1,137 @@
+"""What becomes of the tails on servers that were away when their tail was sealed on the others?"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from dfs.clock import SYSTEM_CLOCK
+from dfs.errors import ChunkCorrupt
+from dfs.ids import SessionId
+from dfs.master.state.commands import ChangeReplicas, ReplicaChange
+from dfs.master.tails import TailDuty
+from dfs.net.messages import Delete, TailReport
+from dfs.net.parts import CallId
+from tests.support.in_process.record_append import DEADLINE, PATH, TIME_MS, SimServer, TailWorld
+
+
+class Scene:
+    """A file with records, of whose chain only the head is there to seal the tail."""
+
+    def __init__(self, world: TailWorld) -> None:
+        self.world = world
+        world.faults.rate = world.crash_rate = world.interleave_rate = 0.0
+        self.leader = world.coordinators[0]
+        self.duty = TailDuty(self.leader, world.state, self.leader._leadership)
+        for _ in range(3):
+            world.appenders[0].step()
+        tail = world.state.tails.at(PATH)
+        assert tail is not None
+        self.handle = tail.handle
+        by_id = {server.server_id: server for server in world.servers.values()}
+        self.head, *self.others = (by_id[server_id] for server_id in tail.servers)
+
+    def seal_on_the_head_alone(self) -> bytes:
+        """Return what is in the file then."""
+        for server in self.others:
+            server.is_up = False
+        self.world.seal(self.handle)
+        for server in self.others:
+            server.start()
+        assert self.holders() == {self.head.name}
+        return self.world.content()
+
+    def turn(self) -> None:
+        """Let all servers report their tails, and the leader act on it."""
+
+        async def test() -> None:
+            for server in self.world.servers.values():
+                report = TailReport(server.server_id, server.service.held())
+                for handle in (await self.leader.report(report, DEADLINE)).drops:
+                    server.service.drop(handle)
+            await self.duty.run_once()
+
+        asyncio.run(test())
+
+    def holders(self) -> set[str]:
+        chunk = self.world.state.chunk(self.handle)
+        assert chunk is not None
+        return {name for name, server in self.world.servers.items() if server.server_id in chunk.servers}
+
+    def change(self, server: SimServer, *, is_added: bool) -> None:
+        """Let the map hear that a server got or lost a replica of the chunk."""
+        chunk = self.world.state.chunk(self.handle)
+        assert chunk is not None
+        change = ReplicaChange(self.handle, is_added, chunk.length, chunk.crc)
+        self.world.state.apply(TIME_MS, ChangeReplicas(server.server_id, (change,)))
+
+    def has_tail(self, server: SimServer) -> bool:
+        return any(tail.handle == self.handle for tail in server.service.held())
+
+
+@pytest.fixture
+def scene(tmp_path: Path) -> Iterator[Scene]:
+    for number in range(5):
+        (tmp_path / f"c{number}").mkdir()
+    world = TailWorld(1, tmp_path)
+    yield Scene(world)
+    world.close()
+
+
+def test_tails_that_were_left_out_of_a_seal_become_the_replicas_that_are_missing(scene: Scene) -> None:
+    content = scene.seal_on_the_head_alone()
+    scene.turn()
+    assert len(scene.holders()) >= 2, "nothing had to be copied"
+    scene.turn()
+    scene.turn()
+    assert not any(map(scene.has_tail, scene.others)), "they have become replicas, or are not needed"
+    assert scene.world.content() == content
+
+
+def test_a_chunk_whose_only_replica_is_lost_comes_back_from_a_tail_that_was_left_out(scene: Scene) -> None:
+    content = scene.seal_on_the_head_alone()
+    scene.head.store.delete(scene.handle)
+    scene.change(scene.head, is_added=False)
+    scene.turn()
+    assert scene.holders() == {server.name for server in scene.others}
+    assert scene.world.content() == content
+
+
+def test_a_new_leader_that_heard_nobody_else_lets_no_tail_go(scene: Scene) -> None:
+    scene.seal_on_the_head_alone()
+    second, left_out = scene.others
+    scene.change(second, is_added=True)
+    scene.leader._view.reset(SYSTEM_CLOCK.monotonic())
+    scene.leader._view.register(left_out.server_id, b"", left_out.name, 1, SYSTEM_CLOCK.monotonic())
+    scene.head.is_up = second.is_up = False  # for good
+    scene.turn()
+    assert left_out.name in scene.holders()
+
+
+def test_a_tail_that_cannot_become_a_replica_is_kept_until_there_are_enough(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> NoReturn:
+        raise ChunkCorrupt("this tail has no round that ends there")
+
+    scene.seal_on_the_head_alone()
+    for server in scene.others:
+        monkeypatch.setattr(server.service, "_publish", refuse)
+    for _ in range(3):
+        scene.turn()
+        assert all(map(scene.has_tail, scene.others)), "it has nearly all that was acknowledged"
+    chain = (scene.head, *scene.others)
+    scene.change(next(server for server in scene.world.servers.values() if server not in chain), is_added=True)
+    scene.turn()
+    assert not any(map(scene.has_tail, scene.others))
+
+
+def test_a_tail_goes_with_its_file(scene: Scene) -> None:
+    scene.seal_on_the_head_alone()
+    scene.world.state.apply(TIME_MS, Delete(CallId(SessionId(b"s" * 16), 1, 1), PATH, skip_trash=True))
+    scene.turn()
+    assert not any(map(scene.has_tail, scene.others))

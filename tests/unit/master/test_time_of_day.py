@@ -1,0 +1,106 @@
+"""What becomes of graces and limits after the time of day was far ahead for a while, and the masters believed it?"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+from dfs.feature_level import LEVEL
+from dfs.ids import new_session_id
+from dfs.master.chunk_locator import KEEP_WITHIN_S
+from dfs.master.duties import Duty, all_duties
+from dfs.master.state import sessions
+from dfs.master.state.commands import RaiseLevel
+from dfs.master.writers import WritersDuty
+from dfs.net.messages import Allocate, AllocateReply, Delete, MakeDirectory
+from dfs.net.parts import CallId
+from tests.support.in_process.masters import MasterTrio, PretendServer
+
+AHEAD_S = 400 * 86400.0
+STEP_S = 10.0
+
+
+def run(test: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(test)
+
+
+class Scene:
+    """Masters that were told a wrong time, and one chunk server."""
+
+    def __init__(self, **settings: Any) -> None:
+        self.trio = MasterTrio(**settings)
+        self.server = PretendServer(self.trio, 1)
+        self.duties: list[Duty] = []
+
+    async def start(self) -> Scene:
+        trio = await self.trio.start()
+        await self.server.join()
+        await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
+        trio.clock.advance(60)
+        trio.clock.step_wall(AHEAD_S)
+        await trio.ask(MakeDirectory(trio.call(), "/made-in-the-future"))
+        trio.clock.step_wall(-AHEAD_S)
+        await self.server.beat()
+        service = trio.leader
+        parts = {"state": service.state, "view": service.view, "reports": service.reports}
+        clock = service.leadership.clock
+        self.duties = all_duties(config=trio.config, leadership=service.leadership, clock=clock, **parts)
+        self.duties.append(WritersDuty(service.writers, service.state, service.reports, service.leadership))
+        await self.turn()
+        return self
+
+    async def turn(self) -> None:
+        self.trio.clock.advance(STEP_S)
+        await self.server.work()
+        for duty in self.duties:
+            await duty.run_once()
+
+    async def until(self, condition: Callable[[], bool], seconds: float) -> None:
+        """Let time pass, with heartbeats and duties, until something is so."""
+        for _ in range(int(seconds / STEP_S)):
+            await self.turn()
+            if condition():
+                return
+        pytest.fail(f"not so after {seconds} s")
+
+
+def test_space_comes_back_though_the_time_of_day_was_once_ahead() -> None:
+    async def test() -> None:
+        scene = await Scene(trash_keep_s=3600.0).start()
+        for number, skip_trash in enumerate((True, False)):
+            (handle,) = await scene.trio.store(f"/{number}", replication=1)
+            scene.server.put(handle, 1000, 7)
+            await scene.trio.ask(Delete(scene.trio.call(), f"/{number}", skip_trash=skip_trash))
+        await scene.until(lambda: len(scene.server.replicas) == 1, 3 * 3600.0)
+        await scene.until(lambda: not scene.server.replicas, 5 * 3600.0)
+
+    run(test())
+
+
+def test_interrupted_puts_are_given_up_though_the_time_of_day_was_once_ahead() -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        place = await scene.trio.expect(AllocateReply, Allocate(1, 1, is_kept=True))
+        await scene.server.beat(added=[scene.server.put(place.chunks[0].handle, 1000, 7)])
+        await scene.until(lambda: not scene.server.replicas, 4 * KEEP_WITHIN_S)
+
+    run(test())
+
+
+def test_clients_are_not_turned_away_for_ever_though_the_time_of_day_was_once_ahead(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        for number in range(2 * sessions.SESSIONS_MAX):
+            for _ in range(round(2 * sessions.IDLE_KEPT_MS / 1000 / STEP_S)):
+                await scene.turn()
+            await scene.trio.ask(MakeDirectory(CallId(new_session_id(), 1, 1), f"/{number}"))
+            assert scene.trio.leader.state.session_count <= sessions.SESSIONS_MAX
+
+    monkeypatch.setattr(sessions.SessionTable.__init__, "__defaults__", (2,))
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
+    run(test())

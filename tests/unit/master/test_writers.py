@@ -1,0 +1,299 @@
+"""Is the space of puts that will never end given back soon, and never that of one that can still end?"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dfs.errors import Conflict, Overloaded
+from dfs.feature_level import LEVEL
+from dfs.ids import ChunkHandle, new_mark, new_writers_handle
+from dfs.master import writers
+from dfs.master.chunk_locator import KEEP_WITHIN_S
+from dfs.master.chunk_report import ORPHANS_MAX
+from dfs.master.state.commands import BeginLife, GiveUpWrites, RaiseLevel
+from dfs.master.state.machine import MasterState
+from dfs.master.state.sessions import WriterTable
+from dfs.master.writers import WritersDuty
+from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, CommitFile, Done, KeepWrites
+from dfs.net.parts import NewChunk, NewExtent
+from tests.support.in_process.masters import MasterTrio, PretendServer
+
+TURN_S = WritersDuty.interval_s
+
+
+def run(test: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(test)
+
+
+class Scene:
+    """Masters, one chunk server, and the duty of whichever master leads."""
+
+    def __init__(self) -> None:
+        self.trio = MasterTrio()
+        self.server = PretendServer(self.trio, 1)
+        self._duties: dict[str, WritersDuty] = {}
+        self._ordered: set[ChunkHandle] = set()
+
+    async def start(self, *, level: int = LEVEL) -> Scene:
+        await self.trio.start()
+        await self.server.join()
+        if level == LEVEL:
+            await self.trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
+        await self.turn()
+        return self
+
+    async def turn(self) -> None:
+        service = self.trio.leader
+        if service.name not in self._duties:
+            arguments = service.writers, service.state, service.reports, service.leadership
+            self._duties[service.name] = WritersDuty(*arguments)
+        await self._duties[service.name].run_once()
+
+    async def wait(self, seconds: float, *, keeping: ChunkHandle | None = None) -> None:
+        """Let time pass in the turns of the duty; somebody may speak for a put meanwhile."""
+        for number in range(round(seconds / TURN_S)):
+            self.trio.clock.advance(TURN_S)
+            await self._beat()
+            if keeping is not None and number % 12 == 0:
+                await self.trio.ask(KeepWrites(keeping))
+            await self.turn()
+
+    async def written(self, count: int = 1, *, is_kept: bool = True, first: bytes = b"") -> list[ChunkHandle]:
+        """Allocate chunks and write them."""
+        request = Allocate(count, is_kept=is_kept, first=ChunkHandle(first))
+        handles = [chunk.handle for chunk in (await self.trio.expect(AllocateReply, request)).chunks]
+        await self.server.beat(added=[self.server.put(handle, 1000, 7) for handle in handles])
+        return handles
+
+    async def _beat(self) -> None:
+        self._ordered |= {order.handle for order in (await self.server.beat()).orders}
+
+    async def ordered_away(self) -> set[ChunkHandle]:
+        """Return what the server was told to delete since the last call."""
+        await self._beat()
+        found, self._ordered = self._ordered, set()
+        return found
+
+    def commit(self, *handles: ChunkHandle) -> CommitFile:
+        chunks = tuple(NewChunk(handle, 1000, 7, (self.server.server_id,)) for handle in handles)
+        extents = tuple(NewExtent(number, 0, 1000) for number in range(len(chunks)))
+        return CommitFile(self.trio.call(), "/f", chunks, extents, 1)
+
+    def shown(self) -> tuple[int, int]:
+        space = self.trio.leader.cluster_view().space
+        return space.unclaimed_count, space.unclaimed_stored_size
+
+
+def test_an_abandoned_put_is_deleted_at_once_and_can_never_be_committed() -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        (first,) = await scene.written()
+        rest, (other,) = await scene.written(2, first=first), await scene.written()
+        assert scene.shown() == (4, 4000)
+        await scene.trio.ask(AbandonWrites(first))
+        assert await scene.ordered_away() == {first, *rest}
+        error = await scene.trio.refused(scene.commit(first, *rest))
+        assert isinstance(error, Conflict)
+        assert error.details == {"given_up": "yes"}
+        await scene.server.beat(removed=[first, *rest])
+        assert isinstance(await scene.trio.refused(scene.commit(first)), Conflict), "nor after it is gone"
+        assert scene.shown() == (1, 1000)
+        await scene.trio.ask(scene.commit(other))
+        assert scene.shown() == (0, 0)
+        scene.trio.check_invariants()
+
+    run(test())
+
+
+def test_a_silent_writer_is_given_up_and_one_that_speaks_is_not() -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        (killed,), (first,) = await scene.written(), await scene.written()
+        (second,) = await scene.written(first=first)
+        await scene.wait(KEEP_WITHIN_S - 2 * TURN_S, keeping=first)
+        assert await scene.ordered_away() == set(), "it may only be slow"
+        await scene.wait(6 * TURN_S, keeping=first)
+        assert await scene.ordered_away() == {killed}
+        assert isinstance(await scene.trio.refused(KeepWrites(killed)), Conflict)
+        await scene.wait(3 * KEEP_WITHIN_S, keeping=first)
+        assert first not in await scene.ordered_away()
+        await scene.trio.ask(scene.commit(first, second))
+
+    run(test())
+
+
+def test_an_idle_cluster_gives_up_the_silent_too_and_then_rests() -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        await scene.wait(KEEP_WITHIN_S)
+        (killed,) = await scene.written()
+        await scene.wait(KEEP_WITHIN_S + 4 * TURN_S)
+        assert await scene.ordered_away() == {killed}
+        await scene.server.beat(removed=[killed])
+        await scene.wait(2 * KEEP_WITHIN_S)
+        applied = scene.trio.leader.leadership.status().applied_index
+        await scene.wait(KEEP_WITHIN_S)
+        assert scene.trio.leader.leadership.status().applied_index == applied
+
+    run(test())
+
+
+def test_a_cluster_that_is_full_of_puts_without_an_end_says_that_their_space_comes_back() -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        (first,) = await scene.written()
+        scene.server.free = 0
+        await scene.server.beat()
+        assert "1 chunks with 1000 bytes are in no file yet" in (await scene.trio.refused(Allocate(1))).message
+        await scene.trio.ask(AbandonWrites(first))
+        await scene.server.beat(removed=[first])
+        assert "in no file" not in (await scene.trio.refused(Allocate(1))).message
+
+    run(test())
+
+
+def test_a_new_leader_gives_nobody_up_before_it_has_listened_for_as_long() -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        (first,) = await scene.written()
+        await scene.wait(KEEP_WITHIN_S - 2 * TURN_S, keeping=first)
+        scene.trio.group.elect("m2")
+        await scene.server.join()
+        await scene.wait(KEEP_WITHIN_S - 2 * TURN_S)
+        assert await scene.ordered_away() == set()
+        assert scene.shown() == (1, 1000), "full reports tell a new leader of it"
+        await scene.wait(4 * TURN_S)
+        assert await scene.ordered_away() == {first}, "now it was silent"
+
+    run(test())
+
+
+def test_a_master_that_stood_still_blames_nobody_for_it() -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        await scene.wait(KEEP_WITHIN_S)
+        (first,) = await scene.written()
+        scene.trio.clock.advance(2 * KEEP_WITHIN_S)
+        await scene.turn()
+        await scene.wait(KEEP_WITHIN_S - 2 * TURN_S)
+        await scene.trio.ask(scene.commit(first))
+
+    run(test())
+
+
+def test_a_leap_of_the_time_of_day_gives_nobody_up() -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        await scene.wait(KEEP_WITHIN_S)
+        (first,) = await scene.written()
+        scene.trio.clock.step_wall(10 * KEEP_WITHIN_S)
+        await scene.trio.store("/other")
+        await scene.wait(4 * TURN_S)
+        await scene.trio.ask(scene.commit(first))
+
+    run(test())
+
+
+@pytest.mark.parametrize(("level", "is_kept"), [(1, True), (LEVEL, False)], ids=["old masters", "an old client"])
+def test_chunks_without_a_writer_keep_the_old_grace(level: int, is_kept: bool) -> None:
+    async def test() -> None:
+        scene = await Scene().start(level=level)
+        reply = await scene.trio.expect(AllocateReply, Allocate(1, is_kept=is_kept))
+        assert reply.keep_within_s == 0
+        (first,) = await scene.written(is_kept=is_kept)
+        await scene.trio.ask(AbandonWrites(first))
+        await scene.wait(2 * KEEP_WITHIN_S)
+        assert await scene.ordered_away() == set()
+        (second,) = await scene.written(first=first)
+        assert scene.trio.leader.state.writer_of(second) is None, "a put is of one kind"
+        await scene.trio.ask(scene.commit(first, second))
+
+    run(test())
+
+
+@pytest.mark.parametrize("handle", [b"", b"short", b"?" * 16, b"?" * 99])
+def test_puts_that_nobody_knows_are_nobody_s_trouble(handle: bytes) -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        (other,) = await scene.written()
+        for kind in (KeepWrites, AbandonWrites):
+            assert await scene.trio.ask(kind(ChunkHandle(handle))) == Done()
+        await scene.written(first=handle)
+        await scene.trio.ask(scene.commit(other))
+
+    run(test())
+
+
+def test_masses_of_given_up_chunks_go_and_those_of_another_life_stay() -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        state, mine = scene.trio.leader.state, []
+        now_ms, writer, other_life = scene.trio.clock.wall_ms(), new_mark(), state.life ^ 1
+        for number in range(2 * ORPHANS_MAX):
+            mine.append(new_writers_handle(now_ms, writer, state.life, number))
+            scene.server.put(mine[-1], 1000, 7)
+            scene.server.put(new_writers_handle(now_ms, writer, other_life, number), 1000, 7)
+        await scene.server.join()
+        await scene.trio.ask(AbandonWrites(mine[0]))
+        await scene.wait(2 * KEEP_WITHIN_S)
+        assert await scene.ordered_away() == set(mine)
+
+    run(test())
+
+
+def test_no_more_writers_are_heard_than_a_command_can_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test() -> None:
+        scene = await Scene().start()
+        monkeypatch.setattr(writers, "WRITERS_MAX", 1)
+        (one,), (other,) = await scene.written(), await scene.written()
+        await scene.trio.ask(KeepWrites(one))
+        assert isinstance(await scene.trio.refused(KeepWrites(other)), Overloaded)
+        await scene.trio.ask(KeepWrites(one))
+
+    run(test())
+
+
+# --- the state
+
+TIMES = st.integers(1, 40)
+SOME = st.lists(st.integers(1, 3), unique=True)
+STEPS = st.lists(st.tuples(TIMES, SOME, SOME), max_size=12)
+
+
+@settings(max_examples=25)
+@given(STEPS)
+def test_what_was_given_up_once_stays_so(steps: list[tuple[int, list[int], list[int]]]) -> None:
+    table, now_ms = WriterTable(), 0
+    table.life = 1
+    handles = [new_writers_handle(at_ms, writer, 1, 0) for at_ms in range(500) for writer in range(1, 4)]
+    gone: set[ChunkHandle] = set()
+    for passed_ms, living, given_up in steps:
+        before, now_ms = set(gone), now_ms + passed_ms
+        table.advance(now_ms - 10, living)
+        table.give_up(given_up, now_ms)
+        gone = {handle for handle in handles if table.is_given_up(handle)}
+        assert before <= gone
+        assert not any(int.from_bytes(handle[-6:], "big") > now_ms for handle in gone), (
+            "what comes later can be committed"
+        )
+
+
+def test_writers_survive_a_dump() -> None:
+    state, loaded = MasterState(), MasterState()
+    for command in (RaiseLevel(LEVEL), BeginLife(7), GiveUpWrites((5, 6), 900, (8,)), GiveUpWrites((), 950, (8,))):
+        state.apply(1000, command)
+    loaded.load(state.dump())
+    assert list(loaded.dump()) == list(state.dump())
+    for writer, allocated_ms in ((5, 1000), (8, 1), (9, 949), (9, 950)):
+        handle = new_writers_handle(allocated_ms, writer, 7, 0)
+        assert (
+            loaded.is_given_up(handle)
+            is state.is_given_up(handle)
+            is ((writer, allocated_ms) not in {(8, 1), (9, 950)})
+        )

@@ -1,0 +1,86 @@
+"""Can nobody fill a process with descriptors through its local socket, and does an old writer hear that it is old?"""
+
+from __future__ import annotations
+
+import array
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from dfs.errors import ProtocolError, Unsupported
+from dfs.net.blocking import expect
+from dfs.net.frames import encode_frame
+from dfs.net.local import LocalChannel, LocalStream
+from dfs.net.messages import OpenReplicaReply
+from dfs.net.messages.base import RETIRED
+from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, soon, wait_until
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[LoopbackChunkServer]:
+    with closing(LoopbackChunkServer(tmp_path / "server")) as running:
+        running.open_door()
+        yield running
+
+
+def held_count(path: Path) -> int:
+    """How many descriptors of this process are of one file. Whatever else is open may change at any moment."""
+    count = 0
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # closed meanwhile, as that of the listing itself
+            count += link.readlink() == path
+    return count
+
+
+@pytest.fixture
+def unwanted(tmp_path: Path) -> Iterator[Path]:
+    path = tmp_path / "unwanted"
+    path.write_bytes(b"nobody asked for this")
+    yield path
+    assert held_count(path) == 0
+
+
+@pytest.mark.parametrize("at_once", [1, 2, 50])
+def test_descriptors_that_nobody_asked_for_are_closed_even_before_the_handshake(
+    server: LoopbackChunkServer, unwanted: Path, at_once: int
+) -> None:
+    with unwanted.open() as file:
+        rights = array.array("i", [file.fileno()] * at_once)
+        for _ in range(20):
+            with socket.socket(socket.AF_UNIX) as sock, suppress(OSError):
+                sock.connect(f"\0dfs/{server.store.server_id.hex()}")
+                for _ in range(20):
+                    sock.sendmsg([b"D"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)])
+    wait_until(lambda: held_count(unwanted) == 0, soon())
+    with LocalChannel.enter(server.store.server_id, KEY, soon()) as channel:
+        assert not channel.is_broken
+
+
+def test_a_stream_holds_one_descriptor_at_most(unwanted: Path) -> None:
+    ours, theirs = socket.socketpair(socket.AF_UNIX)
+    with theirs, unwanted.open() as file, closing(LocalStream(ours, "a peer")) as stream:
+        for _ in range(2):
+            socket.send_fds(theirs, [b"x"], [file.fileno()])
+        with pytest.raises(ProtocolError, match="before the last one was taken"):
+            stream.take(2, soon())
+        assert stream.is_broken
+        assert held_count(unwanted) == 1, "that of this test"
+
+
+@pytest.mark.parametrize("number", RETIRED)
+def test_an_old_question_is_answered_unsupported_and_the_door_stays_open(
+    server: LoopbackChunkServer, unwanted: Path, number: int
+) -> None:
+    """The client of an earlier release then goes over the network."""
+    fd = os.open(unwanted, os.O_RDONLY)
+    with LocalChannel.enter(server.store.server_id, KEY, soon()) as channel:
+        for _ in range(2):
+            channel._stream.send_descriptor(encode_frame(number, b"\x91\x05", request_id=7), fd, soon())
+            with pytest.raises(Unsupported, match=f"{number:#06x}"):
+                expect(channel.receive(soon()).message, OpenReplicaReply)
+    os.close(fd)
+    wait_until(lambda: held_count(unwanted) == 0, soon())

@@ -1,0 +1,149 @@
+"""Does a master stop when its leader has another history, also after restarts, and never without need?"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dfs.errors import StorageCorrupt
+from dfs.raft.journal import Journal
+from dfs.raft.records import LogSums, parse_record
+from dfs.raft.wire import Append, AppendReply
+from tests.support.raft.single import SingleNode as Node
+from tests.support.raft.single import append, entries, entry, journal_folder
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    with journal_folder() as name:
+        yield name
+
+
+def summed(message: Append, node: Node, **changes: int) -> Append:
+    """The message as a leader with the same log as `node` sends it."""
+    sums = node.journal.sums
+    total = sums.at(message.previous_index)
+    assert total is not None
+    return msgspec.structs.replace(message, **{"sum_start": sums.start, "sum": total, **changes})
+
+
+def test_another_entry_of_the_same_index_and_term_stops_the_follower(folder: Path) -> None:
+    """An older copy of a folder led again in a term that it had forgotten: Raft compares nothing else."""
+    node = Node(folder)
+    node.get("b", append(1, entries(2, 5), previous_term=0))
+    heartbeat = append(5, [])
+    assert node.get("b", summed(heartbeat, node))
+    assert node.get("b", heartbeat), "a leader of an older program sends no sum"
+    assert not node.failures
+    assert node.get("b", summed(heartbeat, node, sum=1)) == []
+    (error,) = node.failures
+    assert isinstance(error, StorageCorrupt)
+    assert "history has parted: leader b has another log up to entry 5" in str(error)
+    node.close()
+
+
+def test_a_sum_with_another_start_is_taken_over_and_compared_from_there(folder: Path) -> None:
+    node = Node(folder)
+    node.get("b", append(1, entries(2, 5), previous_term=0))
+    node.get("b", summed(append(4, []), node, sum_start=3, sum=77))
+    assert (node.journal.sums.start, node.journal.sums.at(4)) == (3, 77)
+    right = node.journal.sums.at(5)
+    assert right is not None
+    assert node.get("b", summed(append(5, []), node))
+    node.get("b", summed(append(5, []), node, sum=right ^ 1))
+    assert node.failures
+    node.close()
+
+
+def test_the_commit_index_survives_a_restart_and_guards_what_was_committed(folder: Path) -> None:
+    node = Node(folder)
+    node.get("b", append(1, entries(2, 9), previous_term=0, commit=6))
+    node.engine.tick()
+    node.sync()
+    again = node.restart()
+    assert again.engine.commit_index == 6
+    again.get("c", append(6, entries(7, 7, 4), term=4, previous_term=3))
+    (error,) = again.failures
+    assert "history has parted: leader c has another log entry 6 than was committed" in str(error)
+    again.close()
+
+
+def test_what_is_not_committed_may_still_be_replaced_after_a_restart(folder: Path) -> None:
+    node = Node(folder)
+    node.get("b", append(1, entries(2, 9), previous_term=0, commit=6))
+    node.engine.tick()
+    node.sync()
+    again = node.restart()
+    (reply,) = again.get("c", append(6, entries(7, 8, 4), term=4, previous_term=1))
+    assert isinstance(reply, AppendReply)
+    assert (reply.next_index, reply.is_success, again.failures) == (9, True, [])
+    again.close()
+
+
+def test_a_mark_vouches_for_no_entry_that_comes_with_it(folder: Path) -> None:
+    """A torn write may leave the mark and, of what it came with, nothing: the entries before are others."""
+    journal = Journal(folder / "log", name="a", fsync=False)
+    for index in range(1, 6):
+        journal.append(b"old", index, 1)
+    journal.durable_index = 5
+    journal.truncate_from(1)
+    journal.append(b"new", 2, 2)
+    journal.committed = 2
+    mark = parse_record(journal._mark(), 0, journal._salt)
+    assert mark is not None
+    assert mark.b == 1
+    journal.close()
+
+
+@settings(max_examples=200, deadline=None)
+@given(
+    cuts=st.lists(st.tuples(st.integers(1, 30), st.integers(1, 9)), max_size=6),
+    forgotten=st.integers(0, 20),
+)
+def test_sums_depend_on_the_log_alone(cuts: list[tuple[int, int]], forgotten: int) -> None:
+    """Whatever was cut off, written again and forgotten on the way."""
+    log, sums = [entry(index, 1) for index in range(1, 31)], LogSums()
+    for one in log:
+        sums.append(*one)
+    for term, (cut, count) in enumerate(cuts, 2):
+        if cut > len(log):
+            continue
+        new = [entry(index, term) for index in range(cut + 1, cut + 1 + count)]
+        log[cut:] = new
+        for one in new:
+            sums.append(*one)
+    sums.forget_before(min(forgotten, len(log)))
+    fresh = LogSums()
+    for one in log:
+        fresh.append(*one)
+    assert sums.start == fresh.start == 1
+    assert sums.at(len(log)) == fresh.at(len(log)) is not None
+
+
+def test_sums_survive_restarts_and_released_segments(folder: Path) -> None:
+    def write(journal: Journal, upto: int) -> int:
+        journal.attach(lambda *_: None, lambda: None, lambda _error: None)
+        journal.set_vote(1, None)
+        for index in range(journal.last_index + 1, upto + 1):
+            journal.append(b"%d" % index * 300, index, 1)
+        total = journal.sums.at(upto)
+        assert total is not None
+        return total
+
+    fresh = LogSums()
+    for index in range(1, 41):
+        fresh.append(b"%d" % index * 300, index, 1)
+    for upto in (10, 20, 30, 40):
+        journal = Journal(folder, name="a", fsync=False, segment_size=4096)
+        assert (write(journal, upto), journal.sums.start) == (fresh.at(upto), 1)
+        if upto == 30:
+            journal.release(15)
+        journal.close()
+    last = Journal(folder, name="a", fsync=False, segment_size=4096)
+    assert last.first_index > 1
+    last.close()

@@ -1,0 +1,266 @@
+"""Does a sync end with two trees that are alike, whatever was there and wherever it was interrupted?"""
+
+from __future__ import annotations
+
+import io
+import os
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dfs.cli.context import Cli
+from dfs.cli.transfer.runner import Run, run_transfer
+from dfs.cli.transfer.sync import FEW, Direction, Fetching, Storing
+from dfs.client import DfsClient
+from dfs.errors import ConnectionFailed, DfsError
+from dfs.net.parts import Kind
+from dfs.sync.patterns import Rule, Rules
+from dfs.sync.plan import DIRECTORY, Entry, Type, Wanted, part_name, plan_tree
+from dfs.testing.memory_client import START_MS, MemoryClient
+
+Tree = dict[str, Any]  # names to contents, or to trees
+
+NAMES = st.sampled_from(["a", "b", "a b", "a-b", "é", "line\nbreak", ".x"])
+TREES = st.dictionaries(
+    NAMES,
+    st.recursive(st.binary(max_size=9), lambda below: st.dictionaries(NAMES, below, max_size=4), max_leaves=12),
+    max_size=5,
+)
+PART_SIZE = 4  # bytes: some of the files are large ones
+
+
+class Broken(MemoryClient):
+    """Loses its cluster after so many calls."""
+
+    calls_left = 1 << 30
+
+    def _check(self, call: str, path: str) -> None:
+        super()._check(call, path)
+        self.calls_left -= 1
+        if self.calls_left < 0:
+            raise ConnectionFailed("the cluster has gone")
+
+
+class Clock:
+    """Gives each new local file a time that no other has: a sync trusts size and time."""
+
+    def __init__(self) -> None:
+        self.now_s = START_MS / 1000 - 1_000_000
+
+    def write(self, folder: Path, tree: Tree) -> None:
+        folder.mkdir(exist_ok=True)
+        for name, content in tree.items():
+            if isinstance(content, bytes):
+                (folder / name).write_bytes(content)
+                self.now_s += 1
+                os.utime(folder / name, (self.now_s, self.now_s))
+            else:
+                self.write(folder / name, content)
+
+
+def store(client: MemoryClient, path: str, tree: Tree) -> None:
+    client.make_directory(path, parents=True)
+    for name, content in tree.items():
+        if isinstance(content, bytes):
+            client.put(io.BytesIO(content), f"{path}/{name}")
+        else:
+            store(client, f"{path}/{name}", content)
+
+
+def here(folder: Path) -> Tree:
+    return {path.name: here(path) if path.is_dir() else path.read_bytes() for path in folder.iterdir()}
+
+
+def there(client: MemoryClient, path: str) -> Tree:
+    return {
+        entry.path: there(client, f"{path}/{entry.path}")
+        if entry.kind is Kind.DIRECTORY
+        else b"".join(client.read(f"{path}/{entry.path}"))
+        for entry in client.list(path)
+    }
+
+
+def sync(kind: type[Direction], client: MemoryClient, folder: Path, **wanted: Any) -> int:
+    """Run one sync; return how many files it sent."""
+    todo = Wanted(**{"deletes": True, "is_sure": True, "part_size": PART_SIZE, **wanted})
+    with run_transfer(Cli(client=cast(DfsClient, client)), None, in_parallel=False) as run:
+        direction = kind(run, folder, "/t", todo, is_dry=False, is_told=False)
+        direction.list_ahead = direction.list_remote
+        direction.start()
+    assert not run.failures.count
+    return run.tally.file_count
+
+
+@given(TREES, TREES, st.integers(0, 40), st.booleans())
+@settings(max_examples=100, deadline=None)
+def test_any_two_trees_become_alike_after_any_interruption(
+    source: Tree, target: Tree, calls: int, is_storing: bool
+) -> None:
+    with tempfile.TemporaryDirectory() as name:
+        client, folder = Broken(), Path(name) / "t"
+        Clock().write(folder, source if is_storing else target)
+        store(client, "/t", target if is_storing else source)
+        kind = Storing if is_storing else Fetching
+        client.calls_left = calls
+        try:
+            sync(kind, client, folder)
+        except DfsError:
+            pass
+        client.calls_left = 1 << 30
+        sync(kind, client, folder)
+        assert here(folder) == there(client, "/t") == source
+        assert sync(kind, client, folder) == 0, "nothing is sent twice"
+
+
+def test_a_store_in_parts_goes_on_where_it_stopped(tmp_path: Path) -> None:
+    client = Broken()
+    Clock().write(tmp_path / "t", {"big": b"0123456789ab"})
+    client.calls_left = 5
+    with pytest.raises(ConnectionFailed):
+        sync(Storing, client, tmp_path / "t")
+    client.calls_left = 1 << 30
+    (waiting,) = there(client, "/t").values()
+    assert 0 < len(waiting) < 12
+    client.calls.clear()
+    assert sync(Storing, client, tmp_path / "t") == 1
+    assert there(client, "/t") == {"big": b"0123456789ab"}
+    assert (
+        len([call for call in client.calls if call.startswith(("put", "write_at"))]) == (12 - len(waiting)) / PART_SIZE
+    )
+
+
+def test_parts_of_another_content_are_not_gone_on_with(tmp_path: Path) -> None:
+    client = MemoryClient()
+    Clock().write(tmp_path / "t", {"big": b"0123456789ab"})
+    facts = (tmp_path / "t" / "big").stat()
+    entry = Entry(Type.FILE, facts.st_size, facts.st_mtime_ns // 1_000_000)
+    client.put(io.BytesIO(b"9999"), f"/t/{part_name('big', entry)}", parents=True)
+    client.put(io.BytesIO(b"9999"), "/t/.gone.0123456789ab.dfs-part")
+    assert sync(Storing, client, tmp_path / "t", deletes=False) == 1
+    assert there(client, "/t") == {"big": b"0123456789ab", ".gone.0123456789ab.dfs-part": b"9999"}
+    sync(Storing, client, tmp_path / "t", deletes=False, parts_since_ms=1 << 50)
+    assert there(client, "/t") == {"big": b"0123456789ab"}
+
+
+def test_half_fetched_files_are_gone_on_with_only_when_they_are_right(tmp_path: Path) -> None:
+    client = MemoryClient()
+    store(client, "/t", {"right": b"0123456789ab", "wrong": b"0123456789ab"})
+    (tmp_path / "t").mkdir()
+    for status in client.list("/t"):
+        name = part_name(status.path, Entry(Type.FILE, status.size, status.mtime_ms))
+        (tmp_path / "t" / name).write_bytes(b"01234" if status.path == "right" else b"99999")
+    client.calls.clear()
+    assert sync(Fetching, client, tmp_path / "t") == 2
+    assert here(tmp_path / "t") == {"right": b"0123456789ab", "wrong": b"0123456789ab"}
+    assert "read(5, 7) /t/right" in client.calls
+    assert "read(0, 12) /t/wrong" in client.calls
+
+
+def test_a_name_that_the_source_takes_for_another_one_is_not_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, both = MemoryClient(), {"A": b"1", "a": b"2"}
+    store(client, "/t", both)
+    Clock().write(tmp_path / "t", {"A": b"1"})
+    with monkeypatch.context() as patch:
+        patch.setattr(os.path, "lexists", lambda path: Path(path).name in both)  # as on a disk for Windows
+        sync(Storing, client, tmp_path / "t")
+    assert there(client, "/t") == both
+    sync(Storing, client, tmp_path / "t")
+    assert there(client, "/t") == {"A": b"1"}
+
+
+def test_a_name_that_goes_makes_room_for_one_that_the_disk_takes_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, done = MemoryClient(), []
+    store(client, "/t", {"A": {"x": b"1"}})
+    Clock().write(tmp_path / "t", {"a": {"x": b"1"}})
+    monkeypatch.setattr(Fetching, "make", lambda _, step: done.append(f"make {step.path}"))
+    monkeypatch.setattr(Fetching, "remove", lambda _, path, __: done.append(f"remove {path}"))
+    monkeypatch.setattr(Fetching, "send", lambda _, path, __: done.append(f"fetch {path}"))
+    monkeypatch.setattr(Run, "do", lambda _, __, task: done.append(task))  # done some time
+    sync(Fetching, client, tmp_path / "t", part_size=100, is_final=True)
+    assert done[:2] == ["remove a", "make A"]
+
+
+def test_many_files_are_fetched_in_bulk(tmp_path: Path) -> None:
+    client = MemoryClient()
+    tree: Tree = {f"{number}": {f"{n}": b"x" for n in range(9)} for number in range(2 * FEW // 9)}
+    store(client, "/t", tree)
+    (tmp_path / "t" / "3").mkdir(parents=True)
+    (tmp_path / "t" / "3" / "4").write_bytes(b"other")
+    count = sync(Fetching, client, tmp_path / "t", part_size=100)
+    assert count == 9 * len(tree)
+    assert here(tmp_path / "t") == tree
+
+
+PATTERNS = [
+    ("*.tmp", "a.tmp", False, True),
+    ("*.tmp", "x/a.tmp", False, True),
+    ("*.tmp", "a.tmp2", False, False),
+    ("cache/", "x/cache", True, True),
+    ("cache/", "x/cache", False, False),
+    ("/top", "top", False, True),
+    ("/top", "x/top", False, False),
+    ("a/b", "x/a/b", False, True),
+    ("a/b", "xa/b", False, False),
+    ("a/*", "a/b", False, True),
+    ("/a*", "a/b", False, False),
+    ("/a**", "a/b", False, True),
+    ("**/a", "a", False, True),
+    ("/**/a", "a", False, False),
+    ("log/***", "log", True, True),
+    ("log/***", "log/x/y", False, True),
+    ("[ab]?", "bz", False, True),
+    ("[!ab]?", "bz", False, False),
+    ("[]x]", "]", False, True),
+    ("[z-a]", "[z-a]", False, True),
+    ("[*]", "*", False, True),
+    ("[*]", "a", False, False),
+    ("a.b", "axb", False, False),
+]
+
+
+@pytest.mark.parametrize(("pattern", "path", "is_directory", "is_out"), PATTERNS)
+def test_a_pattern_means_what_it_means_to_rsync(pattern: str, path: str, is_directory: bool, is_out: bool) -> None:
+    assert Rules([Rule(pattern, False)]).leaves_out(path, is_directory=is_directory) is is_out
+
+
+def test_the_first_rule_that_matches_decides() -> None:
+    rules = Rules([Rule("*/", True), Rule("*.jpg", True), Rule("*", False)])
+    assert not rules.leaves_out("a/b", is_directory=True)
+    assert not rules.leaves_out("a/b.jpg", is_directory=False)
+    assert rules.leaves_out("a/b.txt", is_directory=False)
+
+
+def test_what_is_excluded_is_neither_sent_nor_removed(tmp_path: Path) -> None:
+    client = MemoryClient()
+    store(client, "/t", {"old": {"x.db": b"1", "y": b"2"}, "gone": {"z": b"3"}, "x.db": b"4"})
+    Clock().write(tmp_path / "t", {"new": b"5", "new.db": b"6"})
+    sync(Storing, client, tmp_path / "t", rules=Rules([Rule("*.db", False)]))
+    assert there(client, "/t") == {"old": {"x.db": b"1"}, "x.db": b"4", "new": b"5"}
+
+
+@given(TREES, TREES, st.lists(st.builds(Rule, st.sampled_from(["a", "a/", "/b", "a/*", "*", "é"]), st.booleans())))
+@settings(max_examples=100, deadline=None)
+def test_a_plan_with_rules_touches_nothing_that_is_left_out(source: Tree, target: Tree, typed: list[Rule]) -> None:
+    rules = Rules(typed)
+
+    def listing(tree: Tree, path: str) -> dict[str, Entry]:
+        for name in path.split("/") if path else ():
+            tree = tree[name]
+        return {n: Entry(Type.FILE, len(c), 1) if isinstance(c, bytes) else DIRECTORY for n, c in tree.items()}
+
+    wanted = Wanted(deletes=True, is_sure=True, rules=rules)
+    for step in plan_tree(partial(listing, source), partial(listing, target), wanted):
+        names = step.path.split("/")
+        for depth in range(1, len(names)):
+            assert not rules.leaves_out("/".join(names[:depth]), is_directory=True)
+        kind = step.old.type if step.old else step.entry.type
+        assert not rules.leaves_out(step.path, is_directory=kind is Type.DIRECTORY)

@@ -1,0 +1,23 @@
+"""Does a program that begins anew stay the same process, with its arguments?"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+PROGRAM = """
+import os, sys
+from dfs.system.renewal import begin_anew
+print(os.getpid(), sys.argv[1:], flush=True)
+if "DFS_TEST_LIFE" not in os.environ:
+    os.environ["DFS_TEST_LIFE"] = "second"
+    begin_anew()
+"""
+
+
+def test_a_program_that_begins_anew_is_the_same_process_with_the_same_arguments() -> None:
+    command = [sys.executable, "-P", "-c", PROGRAM, "--name", "c 1"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    first, second = done.stdout.splitlines()
+    assert first == second
+    assert first.endswith("['--name', 'c 1']")
