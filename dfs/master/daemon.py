@@ -16,7 +16,6 @@ from dfs.errors import ConfigError, DfsError
 from dfs.feature_level import LEVEL_BOUND_HELLO
 from dfs.log import configure, get_logger
 from dfs.master.duties import OptionsDuty, all_duties, run_duty, run_turn
-from dfs.master.raft_state import RaftLog
 from dfs.master.service import MasterService
 from dfs.master.state.machine import MasterState
 from dfs.master.tails import TailDuty
@@ -25,6 +24,7 @@ from dfs.master.writers import WritersDuty
 from dfs.net.aio_server import CONNECTIONS_MAX, AioServer
 from dfs.net.auth import ClusterKey
 from dfs.net.sockets import LOOK_AGAIN_S, MOVED_EVERY_S, LateAddresses
+from dfs.raft.log import RaftLog
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.renewal import begin_anew
 

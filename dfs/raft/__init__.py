@@ -2,7 +2,7 @@
 
 How a command travels:
 
-1. Propose. `dfs.master.raft_state.RaftLog` gathers what callers want into one entry (`batching` says how long it waits
+1. Propose. `dfs.raft.log.RaftLog` gathers what callers want into one entry (`batching` says how long it waits
    for others) and gives it to the leader's `engine`. A follower refuses: nothing is forwarded.
 2. Journal. The engine appends the entry to the `journal`. `node`, which has the rhythm, syncs once for all that came in
    a turn of the loop. The leader's own disk counts in the majority only after that.

@@ -1,6 +1,6 @@
 """What the master asks of a replicated log, and how a log entry changes the state machine.
 
-`ReplicatedLog` is implemented by `dfs.master.raft_state.RaftLog` and, for tests, by
+`ReplicatedLog` is implemented by `dfs.raft.log.RaftLog` and, for tests, by
 `tests.support.doubles.memory_log`; both
 pass tests/contract/test_replicated_log.py. A command is applied whole or the master ends: it begins again from its
 checkpoint and its log, which hold all of it.

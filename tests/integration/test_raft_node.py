@@ -28,9 +28,9 @@ from dfs.errors import (
     Overloaded,
 )
 from dfs.master import raft_state
-from dfs.master.raft_state import COMMAND_SIZE_MAX
 from dfs.net.auth import ClusterKey
 from dfs.raft import engine
+from dfs.raft.log import COMMAND_SIZE_MAX
 from dfs.raft.wire import ReadRound
 from tests.support.raft.group import CommandList, RaftGroup, run_group, wait_until
 

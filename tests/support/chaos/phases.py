@@ -23,7 +23,6 @@ from typing import Any
 from unittest import mock
 
 from dfs.errors import DfsError
-from dfs.master.raft_state import RaftLog
 from dfs.master.service import MasterService
 from dfs.master.state.machine import MasterState
 from dfs.net.aio_server import _ServerConnection
@@ -39,6 +38,7 @@ from dfs.net.messages import (
 )
 from dfs.raft import journal as raft_journal
 from dfs.raft.journal import Journal
+from dfs.raft.log import RaftLog
 from dfs.raft.message_filter import MessageFilter
 from dfs.raft.wire import AppendReply
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped

@@ -13,8 +13,8 @@ from typing import Any
 from dfs.errors import DfsError, NotLeader, OutcomeUnknown
 from dfs.feature_level import LEVEL_FIRST
 from dfs.local.ports import free_ports
-from dfs.master.raft_state import RaftLog
 from dfs.net.auth import ClusterKey
+from dfs.raft.log import RaftLog
 
 KEY = ClusterKey.from_secret(b"a secret of thirty-two bytes, ok", "test")
 WAIT_S = 120.0  # processor time is scarce where many tests run at once

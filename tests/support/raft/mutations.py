@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import NotLeader
-from dfs.master.raft_state import RaftLog
 from dfs.master.state.machine import MasterState
 from dfs.raft import checkpoint, membership, records
 from dfs.raft import engine as raft_engine
@@ -25,6 +24,7 @@ from dfs.raft.checkpoint import CheckpointFolder
 from dfs.raft.engine import Engine
 from dfs.raft.identity import Identity
 from dfs.raft.journal import Journal
+from dfs.raft.log import RaftLog
 from dfs.raft.membership import Membership
 from dfs.raft.message_filter import MessageFilter
 from dfs.raft.node import RaftNode

@@ -22,7 +22,6 @@ from typing import Any
 
 from dfs.errors import DfsError
 from dfs.master import raft_state
-from dfs.master.raft_state import RaftLog
 from dfs.master.state import checkpoint
 from dfs.master.state.machine import MasterState
 from dfs.net.auth import ClusterKey
@@ -31,6 +30,7 @@ from dfs.raft import engine, identity, link, membership, message_filter, node, r
 from dfs.raft import journal as raft_journal
 from dfs.raft.checkpoint import CheckpointHead, CheckpointWriter, write_checkpoint
 from dfs.raft.journal import Journal
+from dfs.raft.log import RaftLog
 from dfs.raft.wire import AgeQuery, AgeReply, Ping, RaftMessage
 from tests.support.doubles.virtual_disk import Files, VirtualDisk, VirtualOs
 from tests.support.doubles.virtual_loop import Machine, MachineDied, VirtualLoop, current_machine

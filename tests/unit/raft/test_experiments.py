@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from dfs.errors import DfsError
-from dfs.master.raft_state import RaftLog
 from dfs.net.auth import ClusterKey
 from dfs.raft.engine import BACKLOG_HIGH, EngineStopped
+from dfs.raft.log import RaftLog
 from dfs.raft.wire import AppendReply
 from tests.support.raft.group import CommandList
 from tests.support.raft.single import HEARTBEAT_S, SingleNode, append, entry, journal_folder
