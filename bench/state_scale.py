@@ -30,8 +30,8 @@ from dfs.log import configure
 from dfs.master.chunk_report import HandleColumn
 from dfs.master.daemon import settle_memory
 from dfs.master.healing.garbage import DeleteOrders, plan_garbage
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ChangeReplicas, PutServer, ReplicaChange, encode_command
-from dfs.master.state.machine import MasterState
 from dfs.net.messages import (
     COMMIT_CHUNKS_MAX,
     LIST_LIMIT_MAX,

@@ -16,9 +16,9 @@ from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.servers import NEVER_HEARD_S, Availability, ClusterView, Liveness, ServerSet
 from dfs.master.healing.status import balance_status, seconds, server_mode
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED, SetBalance, SetServerMode
-from dfs.master.state.machine import MasterState
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext

@@ -17,9 +17,9 @@ from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_mark, new_writers_handle
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 from dfs.master.healing.servers import ClusterView, Liveness, replaced_ones, why_no_chunk
+from dfs.master.raft_state import MasterState
 from dfs.master.state.extents import HOLE
 from dfs.master.state.inline import MEMORY_MAX
-from dfs.master.state.machine import MasterState
 from dfs.master.state.nodes import Directory, Node
 from dfs.master.state.tails import TailRecord
 from dfs.master.state.views import Extent, RegisteredServer

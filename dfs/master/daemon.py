@@ -16,8 +16,8 @@ from dfs.errors import ConfigError, DfsError
 from dfs.feature_level import LEVEL_BOUND_HELLO
 from dfs.log import configure, get_logger
 from dfs.master.duties import OptionsDuty, all_duties, run_duty, run_turn
+from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.master.state.machine import MasterState
 from dfs.master.tails import TailDuty
 from dfs.master.upgrade import FoundingDuty
 from dfs.master.writers import WritersDuty

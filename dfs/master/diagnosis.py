@@ -14,10 +14,10 @@ from dfs.ids import ChunkHandle
 from dfs.master.chunk_locator import ServerTable
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.extents import HOLE
 from dfs.master.state.file_walk import FoundFile
-from dfs.master.state.machine import MasterState
 from dfs.master.state.tails import TailRecord
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext

@@ -14,9 +14,9 @@ from dfs.master.cluster_clock import ClocksDuty
 from dfs.master.healing.garbage import plan_garbage
 from dfs.master.healing.servers import ClusterView, Liveness, Transition
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import ExpireLocks, ExpireSessions, ExpireTrash, SetOptions
-from dfs.master.state.machine import MasterState
 from dfs.net.messages import HOLDER_SILENCE_MS
 from dfs.net.parts import ReplicaReport
 

@@ -24,10 +24,10 @@ from dfs.checksum import crc32c
 from dfs.errors import AlreadyExists, DfsError, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.ids import ChunkHandle
+from dfs.master.raft_state import MasterState
 from dfs.master.state import checkpoint_rows as rows
 from dfs.master.state import extents
 from dfs.master.state.checkpoint import PIECE_SIZE, SEPARATION, read_piece
-from dfs.master.state.machine import MasterState
 from dfs.master.state.views import Extent
 from dfs.paths import SNAPSHOTS, join
 from dfs.raft.checkpoint import CheckpointFolder, CheckpointHead, write_checkpoint

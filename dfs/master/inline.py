@@ -23,10 +23,10 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.chunk_locator import ChunkLocator
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import InlineMove, MoveInline, ReplicaChange
 from dfs.master.state.inline import MEMORY_MAX
-from dfs.master.state.machine import MasterState
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio_channel import AioChannel

@@ -19,7 +19,7 @@ from dfs.errors import DeadlineExceeded, DfsError, InternalError, InvalidArgumen
 from dfs.log import get_logger
 from dfs.master.leadership import BARRIER_TIMEOUT_S, PROPOSE_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
-from dfs.master.state.machine import MasterState
+from dfs.master.raft_state import MasterState
 from dfs.master.tails import TailCoordinator, is_tail_open
 from dfs.net.aio_server import DirectFuture, ShortWay, internal_error
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch

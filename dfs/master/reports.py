@@ -34,8 +34,8 @@ from dfs.master.healing.garbage import ORDERS_WAITING_MAX, DeleteOrders
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ChangeReplicas, ForgetGarbage, PutServer, ReplicaChange
-from dfs.master.state.machine import MasterState
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.parts import CopyReplica, DeleteReplica, ReplicaReport

@@ -33,10 +33,10 @@ from dfs.master.inline import InlineChunks, InlineDuty
 from dfs.master.leadership import Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ProposalQueue, ReadIndexQueue
+from dfs.master.raft_state import MUTATIONS, SINCE, MasterState
 from dfs.master.recent_changes import RecentChanges
 from dfs.master.reports import Reports
 from dfs.master.state.attributes import without_attributes
-from dfs.master.state.machine import MUTATIONS, SINCE, MasterState
 from dfs.master.state.views import RegisteredServer
 from dfs.master.tails import TailCoordinator
 from dfs.master.upgrade import UpgradeCoordinator

@@ -24,9 +24,9 @@ from dfs.log import get_logger
 from dfs.master.chunk_locator import ChunkLocator, ServerTable
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.sealing import plan_seal
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange
-from dfs.master.state.machine import MasterState
 from dfs.master.state.namespace import shown
 from dfs.master.state.tails import TailRecord, named_paths
 from dfs.net import messages as m

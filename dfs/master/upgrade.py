@@ -19,8 +19,8 @@ from dfs.ids import new_mark
 from dfs.log import get_logger
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginLife, RaiseLevel
-from dfs.master.state.machine import MasterState
 from dfs.master.state.views import RegisteredServer
 from dfs.net.aio_server import RequestContext
 from dfs.net.messages import FinishUpgrade, FinishUpgradeReply, Message

@@ -12,8 +12,8 @@ import pytest
 from dfs.client import DfsClient
 from dfs.errors import Conflict
 from dfs.ids import ChunkHandle
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import GiveUpWrites
-from dfs.master.state.machine import MasterState
 from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 256 * 1024

@@ -27,9 +27,9 @@ from dfs.errors import (
     OutcomeUnknown,
     Overloaded,
 )
-from dfs.master import raft_state
 from dfs.net.auth import ClusterKey
 from dfs.raft import engine
+from dfs.raft import log as raft_log
 from dfs.raft.log import COMMAND_SIZE_MAX
 from dfs.raft.wire import ReadRound
 from tests.support.raft.group import CommandList, RaftGroup, run_group, wait_until
@@ -181,7 +181,7 @@ def test_a_full_entry_does_not_wait_for_the_one_before_it() -> None:
         ended = journal.last_index
         proposals = [asyncio.ensure_future(log.propose(b"first", 10))]
         await wait_until(lambda: journal.last_index == ended + 1, "an entry is on its way")
-        for number in range(raft_state.ENTRY_COMMANDS_GOAL - 1):
+        for number in range(raft_log.ENTRY_COMMANDS_GOAL - 1):
             proposals.append(asyncio.ensure_future(log.propose(b"%d" % number, 10)))
         for _ in range(20):
             await asyncio.sleep(0)
@@ -232,7 +232,7 @@ def test_callers_that_come_back_share_an_entry_and_nobody_is_waited_for_in_vain(
             log._batch_delay.entry_made(time.monotonic() - 1)
             return [asyncio.ensure_future(log.propose(b"%d" % number, 10)) for number in range(count)]
 
-        monkeypatch.setattr(raft_state, "BATCH_WAIT_S", 30.0)
+        monkeypatch.setattr(raft_log, "BATCH_WAIT_S", 30.0)
         await asyncio.gather(*await together(3))
         ended = journal.last_index
         again = [asyncio.ensure_future(log.propose(b"again", 10)) for _ in range(2)]
@@ -241,7 +241,7 @@ def test_callers_that_come_back_share_an_entry_and_nobody_is_waited_for_in_vain(
         assert journal.last_index == ended
         await asyncio.gather(*again, log.propose(b"the third", 10))
         assert journal.last_index == ended + 1
-        monkeypatch.setattr(raft_state, "BATCH_WAIT_S", 0.01)
+        monkeypatch.setattr(raft_log, "BATCH_WAIT_S", 0.01)
         await asyncio.gather(*await together(3))
         await log.propose(b"alone", 10)
 
@@ -370,7 +370,7 @@ def test_limits_on_proposals_have_names(monkeypatch: pytest.MonkeyPatch) -> None
         with pytest.raises(LimitExceeded, match="split it"):
             await log.propose(bytes(COMMAND_SIZE_MAX + 1), 5)
         assert await log.propose(bytes(COMMAND_SIZE_MAX), 30) == 1
-        monkeypatch.setattr(raft_state, "PENDING_COMMANDS_MAX", 3)
+        monkeypatch.setattr(raft_log, "PENDING_COMMANDS_MAX", 3)
         outcomes = await asyncio.gather(*(log.propose(b"x", 10) for _ in range(5)), return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [int, int, int, Overloaded, Overloaded]
         assert await log.propose(b"y", 10) == 5

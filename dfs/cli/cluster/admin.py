@@ -240,7 +240,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     and a checksum of the others. The leader goes on working meanwhile.
     """
     from dfs.master.export import export_lines
-    from dfs.master.state.machine import MasterState
+    from dfs.master.raft_state import MasterState
     from dfs.raft.checkpoint import read_pieces, verify_checkpoint
     from dfs.raft.folder import read_folder
 

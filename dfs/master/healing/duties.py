@@ -23,9 +23,9 @@ from dfs.master.healing.repair import CopyCandidate, CopyPlan, plan_repairs
 from dfs.master.healing.servers import Availability, ClusterView, Liveness, ServerSet
 from dfs.master.healing.survey import Bucket, Judgement, Survey, Work, judge, victim_of
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports, batches
 from dfs.master.state import commands as c
-from dfs.master.state.machine import MasterState
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net.parts import ReplicaReport
 

@@ -18,9 +18,9 @@ from dfs.master.healing.copies import Healing
 from dfs.master.healing.servers import Availability, ClusterView, ServerSet, make_server_set
 from dfs.master.healing.survey import Bucket, Survey, Work
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED
-from dfs.master.state.machine import MasterState
 
 BUCKET_MAX = 20_000  # chunks of one bucket that are kept in mind; the next walk finds the rest
 MOVES_MAX = 500  # likewise of chunks that may take one flow of balance

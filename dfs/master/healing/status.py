@@ -7,8 +7,8 @@ from dfs.master.healing.copies import UNKNOWN_S
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.servers import Availability, ServerSet
 from dfs.master.healing.survey import Survey, Work
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BALANCE_STOPPED
-from dfs.master.state.machine import MasterState
 from dfs.master.state.views import RegisteredServer
 from dfs.net.parts import BalanceStatus, HealingStatus
 

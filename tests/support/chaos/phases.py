@@ -23,8 +23,8 @@ from typing import Any
 from unittest import mock
 
 from dfs.errors import DfsError
+from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.master.state.machine import MasterState
 from dfs.net.aio_server import _ServerConnection
 from dfs.net.messages import (
     ChunkReport,

@@ -24,8 +24,8 @@ from dfs.client.read import requests as read_requests
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.master.proposals import ReadIndexQueue
+from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.master.state.machine import MasterState
 from dfs.master.state.views import ExtentsView
 from dfs.net.aio_server import DirectFuture, RequestContext
 from dfs.net.messages import Locate, Message

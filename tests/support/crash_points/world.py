@@ -25,7 +25,7 @@ from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.master.duties import Duty, all_duties
-from dfs.master.state.machine import MasterState
+from dfs.master.raft_state import MasterState
 from dfs.master.tails import TailDuty
 from dfs.master.writers import WritersDuty
 from dfs.net.blocking import Channel

@@ -12,6 +12,7 @@ import msgspec
 from dfs.errors import DfsError
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_HOLES
 from dfs.ids import ChunkHandle, ServerId, SessionId
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import (
     ChangeReplicas,
     ExpireTrash,
@@ -27,7 +28,6 @@ from dfs.master.state.commands import (
     SetServerMode,
     TrimReplicas,
 )
-from dfs.master.state.machine import MasterState
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import join

@@ -38,7 +38,7 @@ from dfs.chunk.volumes.records import (
 from dfs.clock import Deadline
 from dfs.ids import ChunkHandle
 from dfs.local.process import ProcessMark
-from dfs.master.state.machine import MasterState
+from dfs.master.raft_state import MasterState
 from dfs.net.auth import ClusterKey
 from dfs.net.metrics_port import BadRequestError, request_of
 from dfs.net.session import ANSWER_SIZE, Handshake, Role

@@ -27,8 +27,8 @@ from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.ids import ChunkHandle, new_server_id
 from dfs.local.ports import free_ports
+from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.master.state.machine import MasterState
 from dfs.net.aio_server import AioServer
 from dfs.net.auth import ClusterKey, make_secret
 from dfs.net.blocking import Channel

@@ -14,8 +14,8 @@ from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import DfsError
 from dfs.ids import ChunkHandle, ServerId, new_session_id
+from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.master.state.machine import MasterState
 from dfs.net.aio_server import RequestContext
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import (

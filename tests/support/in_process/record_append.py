@@ -33,8 +33,8 @@ from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.master.chunk_locator import ChunkLocator
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
-from dfs.master.state.machine import MasterState
 from dfs.master.tails import TailCoordinator
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import (

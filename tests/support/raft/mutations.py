@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import NotLeader
-from dfs.master.state.machine import MasterState
+from dfs.master.raft_state import MasterState
 from dfs.raft import checkpoint, membership, records
 from dfs.raft import engine as raft_engine
 from dfs.raft import journal as raft_journal

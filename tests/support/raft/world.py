@@ -20,14 +20,15 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
+from dfs.master.raft_log import MasterState
+
 from dfs.errors import DfsError
-from dfs.master import raft_state
 from dfs.master.state import checkpoint
-from dfs.master.state.machine import MasterState
 from dfs.net.auth import ClusterKey
 from dfs.raft import checkpoint as raft_checkpoint
 from dfs.raft import engine, identity, link, membership, message_filter, node, records, transport
 from dfs.raft import journal as raft_journal
+from dfs.raft import log as raft_log
 from dfs.raft.checkpoint import CheckpointHead, CheckpointWriter, write_checkpoint
 from dfs.raft.journal import Journal
 from dfs.raft.log import RaftLog
@@ -246,8 +247,8 @@ class RaftWorld:
 
         return [
             (node, "time", time),
-            (raft_state, "time", time),
-            (raft_state, "boot_s", self._boot_s),
+            (raft_log, "time", time),
+            (raft_log, "boot_s", self._boot_s),
             (node, "os", system),
             (node, "fcntl", SimpleNamespace(flock=lambda *_: None, LOCK_EX=0, LOCK_NB=0)),
             (node, "Journal", self._make_journal),

@@ -11,10 +11,9 @@ import pytest
 from dfs.clock import Deadline
 from dfs.errors import Conflict, DiskFailed, InvalidArgument, NoQuorum, NotFound, NotLeader, OutcomeUnknown, Unsupported
 from dfs.feature_level import LEVEL, LEVEL_FIRST
-from dfs.master import upgrade
-from dfs.master.state import machine
+from dfs.master import raft_state, upgrade
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetServerMode, encode_command
-from dfs.master.state.machine import MasterState
 from dfs.master.upgrade import FoundingDuty
 from dfs.net import messages
 from dfs.net.messages import (
@@ -361,7 +360,7 @@ def test_a_new_cluster_never_seems_to_be_in_the_midst_of_an_upgrade() -> None:
 def test_a_call_that_needs_the_new_release_is_refused_until_the_upgrade_is_finished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(machine, "SINCE", {MakeDirectory: LEVEL})
+    monkeypatch.setattr(raft_state, "SINCE", {MakeDirectory: LEVEL})
 
     async def test(trio: MasterTrio) -> None:
         call = trio.call()

@@ -12,9 +12,9 @@ from dfs.errors import Conflict, InvalidArgument, NotEnoughServers
 from dfs.ids import ChunkHandle, allocated_ms, new_chunk_handle
 from dfs.master.chunk_report import ORPHANS_MAX
 from dfs.master.duties import OptionsDuty
+from dfs.master.raft_state import MasterState
 from dfs.master.reports import REPORT_EVERY_S
 from dfs.master.state import parts as limits
-from dfs.master.state.machine import MasterState
 from dfs.net.messages import Allocate, AllocateReply, CommitFile, Delete, EmptyTrash, MakeDirectory, Touch, Undelete
 from dfs.net.parts import AllocatedChunk, NewChunk, NewExtent
 from tests.support.in_process.masters import MasterTrio, PretendServer

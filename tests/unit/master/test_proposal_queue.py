@@ -25,7 +25,7 @@ from dfs.master import proposals
 from dfs.master.leadership import PROPOSE_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ProposalQueue
-from dfs.master.state.machine import MasterState
+from dfs.master.raft_state import MasterState
 from dfs.master.tails import TailCoordinator
 from dfs.net.aio_server import DirectFuture
 from dfs.net.messages import Done, ErrorReply, Message, Mutation, Touch

@@ -8,7 +8,7 @@ from typing import cast
 from dfs.errors import NotEnoughServers
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.leadership import Leadership
-from dfs.master.state.machine import MasterState
+from dfs.master.raft_state import MasterState
 from dfs.master.state.tails import TailRecord
 from dfs.master.tails import SEALS_PER_TURN, TailCoordinator, TailDuty
 

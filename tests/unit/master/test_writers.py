@@ -16,8 +16,8 @@ from dfs.ids import ChunkHandle, new_mark, new_writers_handle
 from dfs.master import writers
 from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.chunk_report import ORPHANS_MAX
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginLife, GiveUpWrites, RaiseLevel
-from dfs.master.state.machine import MasterState
 from dfs.master.state.sessions import WriterTable
 from dfs.master.writers import WritersDuty
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, CommitFile, Done, KeepWrites

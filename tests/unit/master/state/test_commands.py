@@ -11,6 +11,7 @@ import pytest
 from dfs.errors import Conflict, IsADirectory, NotFound
 from dfs.feature_level import LEVEL, LEVEL_EMPTY_TARGETS
 from dfs.ids import ChunkHandle, ServerId, SessionId
+from dfs.master.raft_state import MasterState
 from dfs.master.state import extents as packing
 from dfs.master.state import parts as limits
 from dfs.master.state.commands import (
@@ -22,7 +23,6 @@ from dfs.master.state.commands import (
     ReplicaChange,
     SetOptions,
 )
-from dfs.master.state.machine import MasterState
 from dfs.master.state.trash import RELEASE_STEP_MAX
 from dfs.net import messages as m
 from dfs.net import parts

@@ -13,8 +13,8 @@ from dfs.errors import AlreadyExists, StorageCorrupt
 from dfs.ids import ChunkHandle, ServerId, SessionId, new_chunk_handle
 from dfs.master.chunk_report import Verdict, judge
 from dfs.master.export import check_empty, export_lines, import_pieces, install, load_export
+from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
-from dfs.master.state.machine import MasterState
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import ReplicaReport

@@ -15,6 +15,7 @@ from dfs.errors import DfsError, InvalidName
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
+from dfs.master.raft_state import MasterState
 from dfs.master.state import sharing, tails
 from dfs.master.state.commands import (
     BeginTail,
@@ -26,7 +27,6 @@ from dfs.master.state.commands import (
     RaiseLevel,
     encode_command,
 )
-from dfs.master.state.machine import MasterState
 from dfs.master.state.parts import SIZE_TOTAL_MAX
 from dfs.master.state.tails import named_paths
 from dfs.net import messages as m

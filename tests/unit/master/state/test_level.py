@@ -16,10 +16,11 @@ from dfs import acl
 from dfs.errors import InvalidArgument, Overloaded, ProtocolError, Unsupported, VersionMismatch
 from dfs.feature_level import LEVEL, LEVEL_FIRST, LEVEL_IMPORTS
 from dfs.ids import ServerId, SessionId
+from dfs.master import raft_state
 from dfs.master.export import export_lines, load_export
-from dfs.master.state import checkpoint, checkpoint_rows, machine, sessions
+from dfs.master.raft_state import MasterState
+from dfs.master.state import checkpoint, checkpoint_rows, sessions
 from dfs.master.state.commands import Envelope, PutServer, RaiseLevel, SetBalance, decode_command, encode_command
-from dfs.master.state.machine import MasterState
 from dfs.master.state.sessions import SessionTable
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileFailure, NewAttributes, PackedFile
@@ -97,7 +98,7 @@ def _defaults(kind: inspect.Type) -> Iterator[tuple[str, object]]:
 
 def test_optional_fields_of_what_is_replicated_are_empty_so_that_older_masters_may_leave_them_out() -> None:
     tables = (checkpoint_rows.Start, checkpoint_rows.End, *checkpoint._TAKERS)
-    kinds = inspect.multi_type_info([*machine._HANDLERS, *tables])
+    kinds = inspect.multi_type_info([*raft_state._HANDLERS, *tables])
     full = {name for kind in kinds for name, default in _defaults(kind) if default}
     old = {"SetOptions.orphan_grace_ms", "Start.orphan_grace_ms", "SetQuota.names", "SetQuota.stored_size"}
     assert full == old, "only these are older than this rule"
@@ -139,7 +140,7 @@ def test_an_imported_state_knows_it_from_its_level_on_and_passes_it_on() -> None
 
 
 def test_a_call_that_older_masters_do_not_know_waits_for_its_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "SINCE", {m.Touch: LEVEL})
+    monkeypatch.setattr(raft_state, "SINCE", {m.Touch: LEVEL})
     state = _filled()
     state.require_level(m.MakeDirectory(_call(3), "/b"))
     with pytest.raises(Unsupported, match="dfs admin finish-upgrade"):

@@ -11,9 +11,9 @@ from dfs import paths
 from dfs.errors import InvalidName
 from dfs.feature_level import LEVEL
 from dfs.ids import SessionId
+from dfs.master.raft_state import MasterState
 from dfs.master.state import namespace
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.machine import MasterState
 from dfs.master.state.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.parts import CallId

@@ -25,8 +25,9 @@ import pytest
 
 from dfs.checksum import crc32c
 from dfs.ids import ChunkHandle, SessionId
-from dfs.master.state import commands, machine
-from dfs.master.state.machine import MasterState
+from dfs.master import raft_state
+from dfs.master.raft_state import MasterState
+from dfs.master.state import commands
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import AppenderState, CallId
@@ -62,7 +63,7 @@ def test_a_log_of_a_level_gives_the_state_that_it_gave_to_the_programs_that_brou
                 done.add(type(command))
         assert state.fault is None
         state.check_invariants()
-    assert done == {kind for kind in machine._HANDLERS if machine.SINCE.get(kind, 1) <= level}, (
+    assert done == {kind for kind in raft_state._HANDLERS if raft_state.SINCE.get(kind, 1) <= level}, (
         "a command is not proved"
     )
 

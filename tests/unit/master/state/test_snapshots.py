@@ -13,10 +13,10 @@ import pytest
 
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
+from dfs.master.raft_state import MasterState
 from dfs.master.state import extents as packing
 from dfs.master.state import quotas, sharing, snapshot_commands
 from dfs.master.state.commands import ExpireTrash, PutServer
-from dfs.master.state.machine import MasterState
 from dfs.master.state.views import Extent
 from dfs.net import messages as m
 from dfs.net import parts
