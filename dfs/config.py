@@ -23,6 +23,7 @@ from typing import Final, TypeVar
 
 from dfs.errors import ConfigError
 from dfs.formatting import count_text
+from dfs.paths import configured_path, to_local
 
 # Three masters and four chunk servers on this machine, loopback only. The file is a link to the repository's.
 DEFAULT_CONFIG: Final = Path(__file__).with_name("config_default.ini")  # what `dfs up` begins a new cluster with
@@ -555,14 +556,15 @@ class _Reader:
             raise ConfigError("a path is needed, on one line")
         if text.startswith("~"):
             raise ConfigError(f"{text!r}: ~ means another folder for every user; write the whole path")
-        path = Path(os.path.normpath(self._folder / text))  # without "..", so that equal folders compare equal
+        # Without "..", so that equal directories compare equal.
+        path = Path(os.path.normpath(configured_path(text, self._folder)))
         plain = _unquoted(text)
         unlikely, odd = _likeness(plain, _NO_PATHS), _likeness(plain, _ODD_PATHS)
         if (plain == text and not (unlikely or odd)) or os.path.lexists(path):  # one that is in use is what was meant
             return path
         if unlikely:
             raise ConfigError(f"{text!r} looks like {unlikely}; write a plain path (several folders: with commas)")
-        path = Path(os.path.normpath(self._folder / plain))
+        path = Path(os.path.normpath(self._folder / to_local(plain)))
         if odd:
             self.odd.append(f"the folder {text!r} looks like {odd}; it is used where it is there, and never made")
             self.misread.append((path, odd))
@@ -579,6 +581,7 @@ class _Reader:
 def _anchor(source: Path, secret_file: str) -> Path:
     """Return where relative paths start: at the file, or at the one behind a link if only that has the secret there."""
     real = Path(os.path.realpath(source)) if source.is_symlink() else source
+    secret_file = to_local(secret_file)
     try:
         is_there = not (source.parent / secret_file).exists() and (real.parent / secret_file).exists()
     except OSError:  # a folder that this user may not enter

@@ -6,7 +6,10 @@ A stored path is absolute, `/`-separated Unicode without empty, `.` or `..` comp
 
 from __future__ import annotations
 
+import locale
+import os
 from os import PathLike
+from pathlib import Path
 from typing import TypeAlias
 
 from dfs.errors import InvalidName
@@ -56,6 +59,46 @@ def _text(path: object) -> str:
     if not isinstance(text, str):
         raise InvalidName(f"{path!r} is no path; give a str, a Path or bytes")
     return text
+
+
+def encode_name(name: str) -> bytes:
+    """Return the bytes of a cluster name or link target. The cluster uses UTF-8 under every locale."""
+    return name.encode("utf-8", "surrogateescape")
+
+
+def decode_name(name: bytes) -> str:
+    """Return the text of a cluster name or link target; the inverse of `encode_name`."""
+    return name.decode("utf-8", "surrogateescape")
+
+
+def from_local(name: str | PathLike[str]) -> str:
+    """Return the cluster name that has the same bytes as a local name."""
+    return decode_name(os.fsencode(name))
+
+
+def to_local(name: str) -> str:
+    """Return the local name that has the same bytes as a cluster name."""
+    return os.fsdecode(encode_name(name))
+
+
+def configured_path(text: str, base: Path = Path()) -> Path:
+    """Return the local path that `text` in a configuration file names, relative to `base`.
+
+    The path has the UTF-8 bytes of `text`. If only its spelling in the locale's encoding exists, that one is used:
+    earlier releases created it, and it may hold a node's data.
+    """
+    path = _expanded(base, to_local(text))
+    if text.isascii() or os.path.lexists(path):
+        return path
+    try:
+        transcoded = _expanded(base, os.fsdecode(text.encode(locale.getencoding(), "surrogateescape")))
+    except (UnicodeEncodeError, LookupError):
+        return path
+    return transcoded if os.path.lexists(transcoded) else path
+
+
+def _expanded(base: Path, name: str) -> Path:
+    return base / Path(name).expanduser()
 
 
 def split(path: str) -> tuple[str, ...]:

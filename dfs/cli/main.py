@@ -26,8 +26,25 @@ def _open_standard_streams() -> None:
             setattr(sys, ("stdin", "stdout", "stderr")[number], stream)
 
 
+def _restart_in_utf8_mode() -> None:
+    """Re-execute the interpreter with `-X utf8` unless it already decodes names as UTF-8.
+
+    Cluster names are UTF-8. In this mode arguments, local names and output keep their bytes under any locale. Python
+    fixes the encoding at startup, and an option, unlike PYTHONUTF8, does not leak into the command of `dfs lock`.
+    """
+    if sys.getfilesystemencoding() == "utf-8" or "utf8" in sys._xoptions:  # `-X utf8=0` stays in force
+        return
+    try:  # Python cannot always encode sys.orig_argv back to the original bytes under a multibyte locale.
+        with open("/proc/self/cmdline", "rb") as file:  # noqa: PTH123 - pathlib is not loaded yet
+            arguments = file.read().split(b"\0")[:-1]
+    except OSError:
+        arguments = [os.fsencode(argument) for argument in sys.orig_argv]
+    os.execv(sys.executable, [sys.executable, "-X", "utf8", *arguments[1:]])  # noqa: S606 - this same program
+
+
 def main() -> NoReturn:
     """Run `dfs` with the arguments of this process."""
+    _restart_in_utf8_mode()
     _open_standard_streams()
     is_interruptible = signal.getsignal(signal.SIGINT) is not signal.SIG_IGN  # a shell's background job is not
     if is_interruptible:

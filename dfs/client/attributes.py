@@ -90,7 +90,7 @@ class AttributeCalls(Caller):
 
     def symlink(self, src: str, dst: str) -> None:
         """Make the symbolic link `dst` that names `src`, which is kept as it is typed."""
-        dst, link = paths.normalise(dst), os.fsencode(src)
+        dst, link = paths.normalise(dst), _link_bytes(src)
         self._change(lambda call: m.CreateFile(call, dst, creator(), True, False, link), m.StatReply)
 
     def readlink(self, path: str) -> str:
@@ -98,7 +98,7 @@ class AttributeCalls(Caller):
         status = self.lstat(path)
         if not stat.S_ISLNK(status.mode):
             raise InvalidArgument(f"{path!r} is no symbolic link")
-        return os.fsdecode(status.link)
+        return paths.decode_name(status.link)
 
     def lstat(self, path: str) -> FileStatus:
         """Return what is known about a path, of a symbolic link about itself."""
@@ -161,6 +161,11 @@ class AttributeCalls(Caller):
             if level < LEVEL_ATTRIBUTES:
                 raise Unsupported("the cluster cannot do this yet: finish its upgrade (dfs admin finish-upgrade)")
             self._has_level = True
+
+
+def _link_bytes(target: paths.AnyPath) -> bytes:
+    text = os.fspath(target)
+    return text if isinstance(text, bytes) else paths.encode_name(text)
 
 
 def creator() -> NewAttributes:

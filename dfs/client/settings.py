@@ -110,7 +110,8 @@ class Settings:
         """Replace the file atomically and durably, readable by its user only; folders are made when missing."""
         self.check()
         values = {key: getattr(self, key) for key in KEYS} | self.unknown
-        data = (json.dumps(values, indent=2, ensure_ascii=False) + "\n").encode()
+        # A byte of a local path that is not UTF-8 becomes \udcXX, which JSON reads back unchanged.
+        data = (json.dumps(values, indent=2, ensure_ascii=False) + "\n").encode(errors="backslashreplace")
         try:
             target = Path(os.path.realpath(path))  # a link stays a link
             target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -15,6 +15,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import json_option, pass_cli, verb
 from dfs.cli.operands import REMOTE, operands
 from dfs.errors import NoAttribute
+from dfs.paths import encode_name
 
 _UNSAFE: Final = re.compile(rb'[^\x20-\x7e\x80-\xff]|["\\]')
 _ESCAPED: Final = re.compile(rb"\\([0-7]{3}|[\\\"])")
@@ -40,7 +41,7 @@ def typed_value(text: str) -> bytes:
         raise click.BadParameter(f"{text!r} is no value; quote it if it is text") from None
     if len(text) >= 2 and text[0] == text[-1] == '"':
         text = text[1:-1]
-    return _ESCAPED.sub(lambda m: m[1] if len(m[1]) == 1 else bytes([int(m[1], 8) & 0xFF]), text.encode())
+    return _ESCAPED.sub(lambda m: m[1] if len(m[1]) == 1 else bytes([int(m[1], 8) & 0xFF]), encode_name(text))
 
 
 @verb("getfattr")

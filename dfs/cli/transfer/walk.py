@@ -143,10 +143,6 @@ def local_child(directory: Path, name: str) -> Path:
     """Return the local path of a remote name, directly in `directory`; raise `LocalError` when there is none."""
     if name in ("", ".", "..") or "/" in name or "\0" in name or os.sep in name:
         raise LocalError(f"the name {name!r} would leave the target directory; it is not fetched")
-    try:
-        os.fsencode(name)
-    except UnicodeEncodeError:
-        raise LocalError(f"the name {name!r} cannot be written in this machine's encoding; it is not fetched") from None
     return directory / name
 
 

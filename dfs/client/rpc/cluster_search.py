@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from dfs import config as configuration
 from dfs.client.settings import Settings
 from dfs.errors import ConfigError
+from dfs.paths import configured_path
 
 if TYPE_CHECKING:
     from dfs.client.rpc.connections import ClusterAccess
@@ -33,7 +34,7 @@ def find_config(named: str | None, environ: Mapping[str, str], settings: Setting
         raise ConfigError("the current folder does not exist any more; change to another one") from None
     found = configuration.find_config(named, environ, here)
     if found is None and settings.config:
-        return Path(settings.config).expanduser()
+        return configured_path(settings.config)
     if found is None and not settings.masters:
         return system_config()
     return found
@@ -71,7 +72,7 @@ def find_access(config: Path | None, settings: Settings, settings_path: Path) ->
         found = configuration.load_config(config)
         return ClusterAccess.from_config(found), found.client_timeout_s
     if settings.masters and settings.cluster and settings.secret_file:
-        secret_file = Path(settings.secret_file).expanduser()
+        secret_file = configured_path(settings.secret_file)
         return ClusterAccess(settings.cluster, settings.masters, secret_file), TIMEOUT_S
     if settings.masters or settings.cluster or settings.secret_file:
         raise ConfigError(
