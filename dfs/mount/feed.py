@@ -26,13 +26,12 @@ WAIT_MS: Final = 300  # that the leader waits for a change before it says that t
 TIMEOUT_S: Final = 1.0  # without a word from it the kernel is told to ask for everything
 PAUSE_S: Final = 0.3  # before the next try
 AGAIN_S: Final = 0.5  # after which a notice is repeated: an older answer may have been on its way to the kernel
-EXPIRING_SINCE: Final = (6, 2)  # the Linux that can forget a name without closing the directory for who works in it
 
 log = get_logger(__name__)
 
 
 class ChangeFeed:
-    """Follows the changes of others from its making until `close`."""
+    """Follows the changes of others from `start` until `close`."""
 
     def __init__(self, client: MountClient, nodes: Nodes, notify: Callable[[Notice], None]) -> None:
         self._notify = notify
@@ -41,8 +40,10 @@ class ChangeFeed:
         self._is_kept = True  # the kernel may keep names for long, be it since an earlier server
         self._sent: deque[tuple[float, int, Notice]] = deque()  # notices that are to be repeated, and when
         self._has_ended = threading.Event()
-        if kernel_version() >= EXPIRING_SINCE:
-            threading.Thread(target=self._run, name="dfs-mount-feed", daemon=True).start()
+
+    def start(self) -> None:
+        """Start the background thread. Requires a kernel with `Feature.HAS_EXPIRE_ONLY`."""
+        threading.Thread(target=self._run, name="dfs-mount-feed", daemon=True).start()
 
     def _tell(self, notice: Notice) -> None:
         if not self._nodes.is_asked(k.outdated(notice)):

@@ -36,7 +36,7 @@ _CHANGING: Final = frozenset(
     }
 )
 _NOTHING: Final = nullcontext(0)
-_NUMBER: Final = struct.Struct("<Q")
+_NUMBER: Final = struct.Struct("=Q")
 _NAMED: Final = (k.Lookup, k.Create, k.MakeDirectory, k.MakeNode, k.MakeSymlink)  # their answers refer to a node
 _OPENED: Final = {k.Open: k.Release, k.Create: k.Release, k.OpenDirectory: k.ReleaseDirectory}
 
@@ -53,9 +53,10 @@ class Folder:
         notify: Notify,
         is_async: bool = False,
         notes: Notes | None = None,
+        features: k.Feature = k.WANTED,
     ) -> None:
         """Raise when `path` is no directory of the cluster. `notes`: of the servers of this folder; what an earlier one
-        has noted needs no answer of the cluster."""
+        has noted needs no answer of the cluster. `features`: the result of INIT; a successor uses the recorded ones."""
         notes = notes or Notes()
         known = notes.folder()
         if known is None:
@@ -65,7 +66,8 @@ class Folder:
                 raise NotFound(f"{error.message} in the cluster; `dfs mkdir -p` makes it") from None
             if root.kind is not Kind.DIRECTORY:
                 raise InvalidArgument(f"{path!r} is a file; only a directory can be mounted")
-            known = notes.note_folder(root, client.cluster_status().chunk_size)
+            known = notes.note_folder(root, client.cluster_status().chunk_size, features)
+        features = k.Feature(known.features)
         self._calls = notes.calls
         self._nodes = Nodes(known.root, notes)
         names = Names(client, self._nodes)
@@ -78,8 +80,11 @@ class Folder:
             notify=notify,
             notes=notes,
             is_async=is_async,
+            has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
         )
         self._feed = ChangeFeed(client, self._nodes, notify)
+        if k.Feature.HAS_EXPIRE_ONLY in features:
+            self._feed.start()
         attributes = AttributeRequests(client, self._nodes, names, self._files)
         self.handlers: dict[type[k.Body], Handler] = {**names.handlers, **self._files.handlers, **attributes.handlers}
         self._locks = LockRequests(client.lock_holder, self._nodes, notify, self.handlers, self._files.lock)

@@ -42,10 +42,12 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class FolderNote(msgspec.Struct, array_like=True):
-    """What was asked of the cluster when the folder was mounted."""
+    """What was asked of the cluster when the folder was mounted, and the features negotiated with the kernel."""
 
     root: FileStatus
     chunk_size: int
+    # Earlier releases did not record them. Only a kernel with HAS_RESEND allows a handover, and it has the others too.
+    features: int = k.WANTED.value
 
 
 class NodeNote(msgspec.Struct, array_like=True):
@@ -252,8 +254,8 @@ class Notes:
         """Return what an earlier server has asked of the cluster."""
         return next((_decode_folder(record.body) for record in self._latest(FOLDER)), None)
 
-    def note_folder(self, root: FileStatus, chunk_size: int) -> FolderNote:
-        note = FolderNote(root, chunk_size)
+    def note_folder(self, root: FileStatus, chunk_size: int, features: k.Feature) -> FolderNote:
+        note = FolderNote(root, chunk_size, features.value)
         self.records.put(FOLDER, 0, 0, _encode(note))
         return note
 

@@ -25,7 +25,6 @@ from dfs.mount.appenders import Appenders
 from dfs.mount.calls import COMMIT
 from dfs.mount.cluster import DEVICE_XATTR, MountClient, is_growing, status_of
 from dfs.mount.content import Content, Memory
-from dfs.mount.feed import kernel_version
 from dfs.mount.moved import MovedFiles
 from dfs.mount.names import (
     DEVICES,
@@ -48,7 +47,6 @@ TOGETHER_S: Final = 0.05  # between the moments at which files are committed for
 READS_MAX: Final = 5  # of the end of a file that becomes longer each time
 KEEP_SIZE: Final = 1  # modes of `fallocate`
 PUNCH_HOLE: Final = 2
-HAS_DIRECT_WRITES: Final = kernel_version() >= (6, 6)  # an older Linux would leave old pages to who reads the file
 LISTED_S: Final = FOLLOWED_VALID_S - 10.0  # that the kernel keeps the names of a directory
 Notify = Callable[[list[bytes | bytearray | memoryview]], None]
 
@@ -182,13 +180,16 @@ class OpenFiles:
         notify: Notify,
         notes: Notes,
         is_async: bool,
+        has_direct_writes: bool,
     ) -> None:
-        """`notify` sends a notice to the kernel. `is_async`: who closes a file does not wait for its commit."""
+        """`notify` sends a notice to the kernel. `is_async`: who closes a file does not wait for its commit.
+        `has_direct_writes`: the kernel invalidates cached pages on a direct write."""
         self._client = client
         self._nodes = nodes
         self._names = names
         self._notify = notify
         self._is_async = is_async
+        self._has_direct_writes = has_direct_writes
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client)
         self._moved = MovedFiles(client, nodes)
@@ -359,7 +360,7 @@ class OpenFiles:
         # Who follows a log would be given zeros where the kernel hears of its new end while it fetches the last page,
         # and who appends would wait for that page.
         is_followed = flags & os.O_ACCMODE == os.O_RDONLY and content.is_growing
-        is_direct = HAS_DIRECT_WRITES and bool(is_written or flags & os.O_APPEND or is_followed)
+        is_direct = self._has_direct_writes and bool(is_written or flags & os.O_APPEND or is_followed)
         flags |= os.O_DIRECT if is_direct else 0
         # What is written here is in the kernel's pages, too, if they were current before.
         is_cached = content.cached_mark != NO_MARK and mark in (NO_MARK, content.cached_mark)

@@ -1,7 +1,7 @@
 """The messages between the kernel and a file system outside of it (`/dev/fuse`, protocol 7): bytes in, values out.
 
 The layouts are those of linux/fuse.h. The kernel only adds fields at their ends and flags, and names in its first
-message which ones it knows. Pure.
+message which ones it knows. Integers use the host's byte order. Pure.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ class Feature(enum.IntFlag):
     HANDLE_KILLPRIV_V2 = 1 << 28  # without it each write asks for an extended attribute first
     SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30
-    DIRECT_IO_ALLOW_MMAP = 1 << 36
+    HAS_EXPIRE_ONLY = 1 << 35  # an entry can be expired without detaching it from processes that use it
+    DIRECT_IO_ALLOW_MMAP = 1 << 36  # also implies that a direct write invalidates the page cache
     HAS_RESEND = 1 << 39  # it sends requests again that nobody has answered, when it is asked to
 
 
@@ -65,6 +66,7 @@ WANTED: Final = (
     | Feature.MAX_PAGES
     | Feature.HANDLE_KILLPRIV_V2
     | Feature.INIT_EXT
+    | Feature.HAS_EXPIRE_ONLY
     | Feature.DIRECT_IO_ALLOW_MMAP
     | Feature.HAS_RESEND
 )
@@ -91,7 +93,7 @@ SET_ATIME_NOW: Final = 1 << 7
 SET_MTIME_NOW: Final = 1 << 8
 SET_KILL_SUIDGID: Final = 1 << 11  # somebody cuts the file who may not leave it those bits
 OPEN_KILL_SUIDGID: Final = 1 << 0  # of Open.open_flags, likewise
-EXPIRE_ONLY: Final = 1 << 0  # of a notice about a name; before Linux 6.2 the name goes from the kernel at once
+EXPIRE_ONLY: Final = 1 << 0  # of an entry invalidation; requires `Feature.HAS_EXPIRE_ONLY`
 GET_HANDLE: Final = 1 << 0  # of GetAttributes.flags
 WRITE_FROM_CACHE: Final = 1 << 0  # of Write.write_flags: a mapped page; the handle is a guess
 WRITE_KILL_SUIDGID: Final = 1 << 2
@@ -345,21 +347,21 @@ class Unknown(NamedTuple):
 Body = tuple[Any, ...]  # one of the classes above
 _new: Final = tuple.__new__  # a request is made with each call of a program, and the classes' own way takes longer
 
-_HEADER: Final = struct.Struct("<IIQQIIIHH")
-_U32: Final = struct.Struct("<I")
-_U64: Final = struct.Struct("<Q")
-_U64X2: Final = struct.Struct("<QQ")
-_U32X2: Final = struct.Struct("<II")
-_INIT: Final = struct.Struct("<IIII")
-_SETATTR: Final = struct.Struct("<IIQQQQQQIIIIIIII")
-_U32X4: Final = struct.Struct("<IIII")
-_READ: Final = struct.Struct("<QQI")
-_WRITE: Final = struct.Struct("<QQIIQII")
-_COPY: Final = struct.Struct("<7Q")
-_LOCK: Final = struct.Struct("<QQQQIII")
-_LOCKED: Final = struct.Struct("<QQII")
-_CLOSED: Final = struct.Struct("<Q8xQ")
-_RENAME2: Final = struct.Struct("<QII")
+_HEADER: Final = struct.Struct("=IIQQIIIHH")
+_U32: Final = struct.Struct("=I")
+_U64: Final = struct.Struct("=Q")
+_U64X2: Final = struct.Struct("=QQ")
+_U32X2: Final = struct.Struct("=II")
+_INIT: Final = struct.Struct("=IIII")
+_SETATTR: Final = struct.Struct("=IIQQQQQQIIIIIIII")
+_U32X4: Final = struct.Struct("=IIII")
+_READ: Final = struct.Struct("=QQI")
+_WRITE: Final = struct.Struct("=QQIIQII")
+_COPY: Final = struct.Struct("=7Q")
+_LOCK: Final = struct.Struct("=QQQQIII")
+_LOCKED: Final = struct.Struct("=QQII")
+_CLOSED: Final = struct.Struct("=Q8xQ")
+_RENAME2: Final = struct.Struct("=QII")
 
 
 def parse(data: memoryview) -> tuple[Header, Body]:
@@ -479,7 +481,7 @@ def _lock_fields(data: memoryview, *, is_waiting: bool) -> tuple[int, int, int, 
 
 
 _FIXED: Final[dict[int, tuple[type[Body], struct.Struct]]] = {  # requests that have no names and no bytes
-    3: (GetAttributes, struct.Struct("<I4xQ")),
+    3: (GetAttributes, struct.Struct("=I4xQ")),
     5: (ReadLink, struct.Struct("")),
     14: (Open, _U32X2),
     15: (Read, _READ),
@@ -493,7 +495,7 @@ _FIXED: Final[dict[int, tuple[type[Body], struct.Struct]]] = {  # requests that 
     30: (FsyncDirectory, _U64),
     36: (Interrupt, _U64),
     38: (Destroy, struct.Struct("")),
-    43: (Allocate, struct.Struct("<QQQI")),
+    43: (Allocate, struct.Struct("=QQQI")),
     47: (CopyRange, _COPY),
 }
 _PARSERS: Final[dict[int, Callable[[memoryview, Header], Body]]] = {
@@ -540,18 +542,18 @@ class Attributes(NamedTuple):
     rdev: int = 0
 
 
-_REPLY: Final = struct.Struct("<IiQ")
+_REPLY: Final = struct.Struct("=IiQ")
 _ATTRIBUTES: Final = "QQQqqqIIIIIIIIII"
 _NO_FIELDS: Final = (0,) * len(_ATTRIBUTES)
-_ENTRY: Final = struct.Struct(f"<QQQQII{_ATTRIBUTES}")
-_TOLD: Final = struct.Struct(f"<QII{_ATTRIBUTES}")
-_OPENED: Final = struct.Struct("<QII")
-_INITIAL: Final = struct.Struct("<IIIIHHIIHHI28x")
-_STATFS: Final = struct.Struct("<QQQQQIII28x")
-_DIRENT: Final = struct.Struct("<QQII")
-_NOTIFY_INODE: Final = struct.Struct("<Qqq")
-_NOTIFY_ENTRY: Final = struct.Struct("<QII")
-_NOTIFY_STORE: Final = struct.Struct("<QQI4x")
+_ENTRY: Final = struct.Struct(f"=QQQQII{_ATTRIBUTES}")
+_TOLD: Final = struct.Struct(f"=QII{_ATTRIBUTES}")
+_OPENED: Final = struct.Struct("=QII")
+_INITIAL: Final = struct.Struct("=IIIIHHIIHHI28x")
+_STATFS: Final = struct.Struct("=QQQQQIII28x")
+_DIRENT: Final = struct.Struct("=QQII")
+_NOTIFY_INODE: Final = struct.Struct("=Qqq")
+_NOTIFY_ENTRY: Final = struct.Struct("=QII")
+_NOTIFY_STORE: Final = struct.Struct("=QQI4x")
 BLOCK_SIZE: Final = 512  # the unit in which `stat` counts blocks
 IO_SIZE: Final = 64 * 1024  # bytes that programs are advised to read and write at a time
 

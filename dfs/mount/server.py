@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import sys
 import threading
 import time
 from collections import deque
@@ -129,7 +130,7 @@ class Server:
                 self._has_ended.set()
                 self._tick.set()
                 return
-            if int.from_bytes(view[4:8], "little") in k.AT_ONCE:  # it takes no time
+            if int.from_bytes(view[4:8], sys.byteorder) in k.AT_ONCE:  # it takes no time
                 self._handle(view[:size])
                 continue
             with self._lock:
@@ -149,13 +150,13 @@ class Server:
                         self._free_count += 1
                         break
                     data = self._backlog.popleft()
-                is_wanted = int.from_bytes(data[8:16], "little") in self._waiting  # else its program was killed
-                if is_wanted or int.from_bytes(data[4:8], "little") == FLUSH:
+                is_wanted = int.from_bytes(data[8:16], sys.byteorder) in self._waiting  # else its program was killed
+                if is_wanted or int.from_bytes(data[4:8], sys.byteorder) == FLUSH:
                     self._handle(memoryview(data))
 
     def _put_off(self, data: memoryview) -> None:
         """Let a request wait until a thread is free; the lock is held."""
-        unique, thread = int.from_bytes(data[8:16], "little"), int.from_bytes(data[32:36], "little")
+        unique, thread = int.from_bytes(data[8:16], sys.byteorder), int.from_bytes(data[32:36], sys.byteorder)
         self._waiting[unique] = thread
         self._backlog.append(bytes(data))
 
@@ -180,8 +181,8 @@ class Server:
                 log.error("mount_request_not_understood", reason=error.message)
             else:
                 log.exception("mount_request_crashed")
-            if len(data) >= k.HEADER_SIZE and int.from_bytes(data[4:8], "little") not in k.AT_ONCE:
-                self._send(k.failure(int.from_bytes(data[8:16], "little"), errno.EIO))
+            if len(data) >= k.HEADER_SIZE and int.from_bytes(data[4:8], sys.byteorder) not in k.AT_ONCE:
+                self._send(k.failure(int.from_bytes(data[8:16], sys.byteorder), errno.EIO))
 
     def _answer(self, header: k.Header, body: k.Body) -> None:
         with self._folder.noting(header, body) as server_count:
@@ -249,7 +250,7 @@ class Server:
             if error.errno in (errno.ENOENT, *_ENDED):
                 return False
             log.exception("mount_answer_refused", size=sum(map(len, parts)))
-            unique = int.from_bytes(parts[0][8:16], "little")
+            unique = int.from_bytes(parts[0][8:16], sys.byteorder)
             if len(parts) > 1:
                 self._send(k.failure(unique, errno.EIO))
             return False

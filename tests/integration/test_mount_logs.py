@@ -66,11 +66,8 @@ def test_a_log_that_others_append_to_is_listed_without_a_size_that_would_be_kept
         assert int.from_bytes(told[16:24], "little") == 0, "seconds for which the kernel keeps that"
 
 
-def test_the_kernel_keeps_no_pages_for_who_follows_a_log(
-    here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_kernel_keeps_no_pages_for_who_follows_a_log(here: Machine, there: Machine) -> None:
     """It would fill them up with zeros when it hears of a new end while it fetches the last one."""
-    monkeypatch.setattr("dfs.mount.open_files.HAS_DIRECT_WRITES", True)
 
     def opened(node: int) -> tuple[int, bool]:
         answer = here.ask(k.Open(os.O_RDONLY), node)

@@ -724,7 +724,7 @@ def test_old_kernels_write_through_the_pages_that_others_read(
     there.put("paged-before", b"before")
     node = here.look("paged-before")
     assert open_flags(os.O_WRONLY) & k.OPEN_DIRECT_IO
-    monkeypatch.setattr("dfs.mount.open_files.HAS_DIRECT_WRITES", False)
+    monkeypatch.setattr(here.folder._files, "_has_direct_writes", False)
     assert not open_flags(os.O_WRONLY | os.O_APPEND) & k.OPEN_DIRECT_IO
     there.client.write_at("/paged-before", 0, b"others")
     assert not open_flags(os.O_RDONLY) & k.OPEN_KEEP_CACHE, "it may have pages of what was written"

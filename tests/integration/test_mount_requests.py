@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-import dfs.mount.feed
 import dfs.mount.names
 import dfs.mount.open_files
 from dfs import acl, errors
@@ -40,12 +39,14 @@ CHUNK = 256 * 1024
 class Machine:
     """A folder that is mounted, as the kernel of one machine sees it."""
 
-    def __init__(self, cluster: MemoryCluster, *, is_async: bool = False) -> None:
+    def __init__(self, cluster: MemoryCluster, *, is_async: bool = False, features: k.Feature = k.WANTED) -> None:
         self.notes = Notes()
         self.client = MountClient(cluster.access(), timeout_s=30, notes=self.notes.calls)
         self.told: list[bytes] = []  # notices to the kernel
         notify = lambda parts: self.told.append(b"".join(parts))  # noqa: E731
-        self.folder = Folder(self.client, "/", memory_size=1 << 26, notify=notify, is_async=is_async, notes=self.notes)
+        self.folder = Folder(
+            self.client, "/", memory_size=1 << 26, notify=notify, is_async=is_async, notes=self.notes, features=features
+        )
 
     def ask(self, body: Any, node: int = k.ROOT) -> bytes:
         return b"".join(self.folder.handlers[type(body)](HEADER._replace(node=node), body))
@@ -422,11 +423,8 @@ def test_with_async_only_fsync_waits_for_the_commit(cluster: MemoryCluster) -> N
         machine.end()
 
 
-def test_the_kernel_hears_what_others_change(
-    cluster: MemoryCluster, there: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dfs.mount.feed, "kernel_version", lambda: (0, 0))  # no thread of its own
-    here, notices = Machine(cluster), list[bytes]()
+def test_the_kernel_hears_what_others_change(cluster: MemoryCluster, there: Machine) -> None:
+    here, notices = Machine(cluster, features=k.WANTED & ~k.Feature.HAS_EXPIRE_ONLY), list[bytes]()
     feed = ChangeFeed(here.client, here.folder._nodes, lambda parts: notices.append(b"".join(parts)))
 
     def hear() -> None:

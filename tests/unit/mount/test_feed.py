@@ -38,7 +38,6 @@ class Masters:
 def test_the_kernel_asks_for_all_when_nobody_tells_of_changes(
     monkeypatch: pytest.MonkeyPatch, error: Exception, is_heard: bool
 ) -> None:
-    monkeypatch.setattr(feed, "kernel_version", lambda: (0, 0))  # no thread of its own
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     nodes.refer(nodes.root, "name", FileStatus("name", Kind.FILE, 0, 0, 0, 2, 0, 0, 0))
     notices = list[bytes]()
@@ -51,10 +50,7 @@ def test_the_kernel_asks_for_all_when_nobody_tells_of_changes(
 
 
 @pytest.mark.parametrize("path", ["/all", "/all/projects"])
-def test_the_kernel_asks_for_all_when_what_is_mounted_has_another_place(
-    monkeypatch: pytest.MonkeyPatch, path: str
-) -> None:
-    monkeypatch.setattr(feed, "kernel_version", lambda: (0, 0))
+def test_the_kernel_asks_for_all_when_what_is_mounted_has_another_place(path: str) -> None:
     nodes = Nodes(FileStatus("/all/projects", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     nodes.refer(nodes.root, "name", FileStatus("name", Kind.FILE, 0, 0, 0, 2, 0, 0, 0))
     notices = list[bytes]()
@@ -66,8 +62,7 @@ def test_the_kernel_asks_for_all_when_what_is_mounted_has_another_place(
     assert not nodes.is_followed(0.0)
 
 
-def test_a_slow_call_in_one_directory_delays_no_notice_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(feed, "kernel_version", lambda: (0, 0))
+def test_a_slow_call_in_one_directory_delays_no_notice_of_another() -> None:
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     parents = [nodes.refer(nodes.root, name, FileStatus(name, Kind.DIRECTORY, 0, 0, 0, 2, 0, 0, 0)) for name in "ab"]
     slow, quick = (b"".join(protocol.invalidate_entry(parent.id, "name")) for parent in parents)
