@@ -58,8 +58,12 @@ class Mount:
 
 def mounts() -> list[Mount]:
     """Return the folders of this machine that are mounted from a cluster."""
+    try:
+        table = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
+    except FileNotFoundError:  # not Linux, so dfs cannot be mounted
+        return []
     found = []
-    for line in Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape").splitlines():
+    for line in table.splitlines():
         fields, _, rest = line.partition(" - ")
         kind, source, words = rest.split(" ", 2)
         if kind == KIND:

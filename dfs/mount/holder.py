@@ -208,4 +208,4 @@ def new_held() -> Held:
 
 def python(module: str) -> list[str]:
     """Return the command that runs a module of the installed version."""
-    return [sys.executable, "-P", "-m", module]
+    return [sys.executable, "-X", "utf8", "-P", "-m", module]  # as the CLI: names keep their bytes under any locale
