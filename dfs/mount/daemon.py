@@ -206,10 +206,17 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             fd = held.device
         locks = k.LOCKS if options.has_locks else k.NOTHING
         try:
-            can_resend = k.Feature.HAS_RESEND in begin(fd, locks) if held.is_first else held.can_resend
+            features = begin(fd, locks) if held.is_first else k.WANTED  # a successor reads them from the notes
+            can_resend = k.Feature.HAS_RESEND in features if held.is_first else held.can_resend
             memory_size, notifying = options.memory_size, partial(notify, fd)
             content = Folder(
-                client, task.path, memory_size=memory_size, notify=notifying, is_async=options.is_async, notes=notes
+                client,
+                task.path,
+                memory_size=memory_size,
+                notify=notifying,
+                is_async=options.is_async,
+                notes=notes,
+                features=features,
             )
             server = Server(fd, content, restart=restart if can_resend else None)
             gc.freeze()

@@ -7,7 +7,6 @@ Notices have threads of their own (dfs.mount.notices): one that answers requests
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
 from collections import deque
@@ -117,8 +116,3 @@ class ChangeFeed:
             for name in self._nodes.forget_absent(node) if node.absent else ():
                 self._notices.send(node.id, k.invalidate_entry(node.id, name))
             self._notices.send(node.id, k.invalidate_inode(node.id, with_pages=node.children is not NOTHING))
-
-
-def kernel_version() -> tuple[int, ...]:
-    """Return the first two numbers of this Linux."""
-    return tuple(int(part) for part in os.uname().release.split("-")[0].split(".")[:2])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import platform
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,10 +14,10 @@ import pytest
 from dfs.client import ClusterAccess
 from dfs.local.ports import free_ports
 from dfs.mount.daemon import Task
-from dfs.mount.feed import kernel_version
 from dfs.mount.holder import TRIAL, Held, python
 from dfs.mount.options import MountOptions
 
+KERNEL = [int(number) for number in re.findall(r"\d+", platform.release())[:2]]
 HOLDER = """
 import os, signal, sys
 from dfs.mount.holder import Holder, new_held
@@ -70,7 +71,7 @@ sys.exit(Holder(serve, lambda _held: [], held).hold())
 
 @pytest.mark.parametrize("python", ["new", "old"])  # old: built for older systems, as conda-forge's
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the number of the system call is another one")
-@pytest.mark.skipif(kernel_version() < (6, 9), reason="there the kernel cannot send requests again")
+@pytest.mark.skipif(KERNEL < [6, 9], reason="there the kernel cannot send requests again")
 def test_the_next_server_begins_though_a_thread_of_the_last_one_hangs_in_the_kernel(
     tmp_path: Path, python: str
 ) -> None:
