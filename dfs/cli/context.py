@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from dfs import paths
 from dfs.cli.exit_codes import Failures
 from dfs.errors import ConfigError, DfsError
+from dfs.formatting import shell_quote
 
 if TYPE_CHECKING:
     from dfs.client import ClusterAccess, DfsClient
@@ -41,7 +42,8 @@ def how_to_begin() -> str:
     """Return how to get a cluster where `dfs up` writes no cluster.ini by itself."""
     from dfs.config import DEFAULT_CONFIG
 
-    return f"for a cluster of your own, in a folder that you can write: cp {DEFAULT_CONFIG} cluster.ini && dfs up"
+    command = f"cp {shell_quote(str(DEFAULT_CONFIG))} cluster.ini && dfs up"
+    return f"for a cluster of your own, in a folder that you can write: {command}"
 
 
 class Cli:

@@ -9,10 +9,11 @@ import stat
 import sys
 import time
 import unicodedata
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from dfs import formatting as counted_nouns
+from dfs.paths import decode_name, encode_name
 
 if TYPE_CHECKING:
     from dfs.net.parts import FileStatus
@@ -24,6 +25,7 @@ _CONTROLS: Final = (
 )
 _UNSAFE_NAME: Final = re.compile(f"[{_CONTROLS}\\\\]")
 _UNSAFE_TEXT: Final = re.compile(f"[{_CONTROLS}]")
+_UNSAFE_JSON: Final = re.compile(f"(?!\n)[{_CONTROLS}]")  # a literal newline is indentation, not part of a string
 _SHORT_ESCAPES: Final = {"\n": "\\n", "\t": "\\t", "\r": "\\r", "\\": "\\\\"}
 _BINARY_UNITS: Final = "KMGTPE"
 _TYPES: Final = {
@@ -56,6 +58,25 @@ def display(name: str) -> str:
 def escape_controls(text: str) -> str:
     """Return a sentence with its control characters escaped; backslashes stay."""
     return _UNSAFE_TEXT.sub(_escape, text)
+
+
+def for_terminal(text: str, escape: Callable[[str], str] = display) -> str:
+    """Return `text` escaped if stdout is a terminal, else unchanged. For output that scripts read verbatim."""
+    return escape(text) if sys.stdout.isatty() else text
+
+
+def escape_octal(text: str) -> str:
+    """Replace the UTF-8 bytes of control characters with octal escapes, which `setfattr -v` accepts."""
+    return _UNSAFE_TEXT.sub(lambda match: "".join(f"\\{byte:03o}" for byte in encode_name(match[0])), text)
+
+
+def _escape_json(text: str) -> str:
+    return _UNSAFE_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+def json_text(value: Any, indent: int | None = None) -> str:
+    """Return `value` as JSON for stdout; on a terminal, invisible and bidirectional characters are escaped."""
+    return for_terminal(json.dumps(value, ensure_ascii=False, indent=indent), _escape_json)
 
 
 def coloured(text: str, colour: str) -> str:
@@ -144,9 +165,9 @@ def lines(texts: Iterable[str]) -> None:
 
 
 def raw(name: str) -> None:
-    """Print the exact bytes of a name and a NUL, for `xargs -0`."""
+    """Print the exact bytes of a name and a NUL, for `xargs -0`. On a terminal the name is escaped."""
     sys.stdout.flush()
-    sys.stdout.buffer.write(name.encode("utf-8", "surrogateescape") + b"\0")
+    sys.stdout.buffer.write(encode_name(for_terminal(name)) + b"\0")
 
 
 def table(rows: Sequence[Sequence[str]], right: Iterable[int] = ()) -> Iterator[str]:
@@ -185,7 +206,7 @@ def columns(names: Sequence[str], line_width: int) -> Iterator[str]:
 
 def print_json(value: Any) -> None:
     """Print one JSON document, indented."""
-    line(json.dumps(value, ensure_ascii=False, indent=2))
+    line(json_text(value, indent=2))
 
 
 class JsonArray:
@@ -197,7 +218,7 @@ class JsonArray:
     def add(self, value: Any) -> None:
         sys.stdout.write("[\n" if self._is_empty else ",\n")
         self._is_empty = False
-        sys.stdout.write(json.dumps(value, ensure_ascii=False))
+        sys.stdout.write(json_text(value))
 
     def close(self) -> None:
         sys.stdout.write("[]\n" if self._is_empty else "\n]\n")
@@ -237,5 +258,5 @@ def file_json(status: FileStatus, path: str) -> dict[str, Any]:
 
 
 def _attributes_json(status: FileStatus) -> dict[str, Any]:
-    link = {"link": os.fsdecode(status.link)} if status.link else {}
+    link = {"link": decode_name(status.link)} if status.link else {}
     return {"mode": f"{status.mode & 0o7777:04o}", **fields(status, "uid gid mtime_us ctime_us"), **link}

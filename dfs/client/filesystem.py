@@ -418,8 +418,9 @@ class DfsClient(LockCalls):
         """Fetch a file, or `length` bytes of it from `offset`, verified; return its status.
 
         A `Path` target appears complete under its name or not at all; a file that it replaces leaves it its mode
-        and owner, a device or a pipe is written into. A stream gets the bytes in order. `progress` gets
-        the number of newly fetched bytes (a negative one when the file changed meanwhile and the get starts again).
+        and owner. A device, a FIFO or an open descriptor (/dev/stdout, /dev/fd/N) is written into, never replaced.
+        A stream gets the bytes in order. `progress` gets the number of newly fetched bytes (a negative one when the
+        file changed meanwhile and the get starts again).
         """
         return self._download.get(
             paths.normalise(path), named(target), overwrite=overwrite, offset=offset, length=length, progress=progress
@@ -530,7 +531,10 @@ class DfsClient(LockCalls):
         return Transaction(self, parents=parents)
 
     def checksum(self, path: AnyPath) -> FileChecksum:
-        """Return the CRC32C of the content, composed from the chunks' checksums; only parts of chunks are read."""
+        """Return the CRC32C of the content, composed from the chunks' checksums; only parts of chunks are read.
+
+        Different CRCs prove different content, but equal CRCs do not prove equal content.
+        """
         return self._download.checksum(paths.normalise(path))
 
     def write_at(

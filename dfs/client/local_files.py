@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 TEMPORARY_NAME_MAX = 50  # characters of the target's name in its temporary's: the whole must stay below 255 bytes
 _NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})  # no hard links can be made
 _REPLACE_TRIES_MAX: Final = 100  # of several programs that replace one file at the same moment each goes on at once
+_SYMLINKS_MAX: Final = 40  # as in the kernel's path resolution
+_DESCRIPTOR_DIRECTORY: Final = re.compile(r"/dev/fd|/proc/(\d+)(?:/task/\d+)?/fd")  # macOS, Linux
 PUBLIC_MODE: Final = 0o666  # less what the user's umask takes away
 PIECE_SIZE = 1024 * 1024  # bytes read, sent and written at a time (a multiple of the block size)
 FIRST_READ_SIZE = 64 * 1024  # bytes of room for what a stream brings; twice as many as there are each further time
@@ -263,7 +265,7 @@ class NewFile:
                 str(target)
             )
         with contextlib.suppress(OSError):  # if the folder is to blame, a named one fails with the reason
-            self._file = SharedFd(os.open(target.parent, os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, mode))
+            self._file = SharedFd(_open_unnamed(target.parent, mode))
         if self._file is None or not Path(_proc_name(self._file.fd)).exists():
             self._make_named(mode)
 
@@ -372,7 +374,7 @@ def write_new(target: Path, data: memoryview, *, overwrite: bool) -> None:
     rest = data
     with contextlib.suppress(OSError):  # no unnamed files here
         folder = os.path.dirname(target) or os.curdir  # noqa: PTH120 - a Path for each small file costs as much as the call
-        fd = os.open(folder, os.O_WRONLY | os.O_TMPFILE | os.O_CLOEXEC, PUBLIC_MODE)
+        fd = _open_unnamed(folder, PUBLIC_MODE)
         try:
             while rest:
                 rest = rest[os.write(fd, rest) :]
@@ -380,6 +382,10 @@ def write_new(target: Path, data: memoryview, *, overwrite: bool) -> None:
             return
         finally:
             os.close(fd)
+    if overwrite and is_special(target):
+        with replacing(target) as stream:
+            stream.write(data)
+        return
     file = NewFile(target)
     try:
         file.write(data, 0)
@@ -394,8 +400,43 @@ def check_absent(target: Path) -> None:
         raise AlreadyExists(f"the local file {str(target)!r} exists already; allow overwriting, or choose another name")
 
 
+def _descriptor_entry(target: Path) -> tuple[int, bool] | None:
+    """Return (descriptor, whether it is this process's) if `target` leads to one, as /dev/stdout and /dev/fd/3 do.
+
+    `realpath` cannot tell: it goes on to the file behind the descriptor.
+    """
+    for _ in range(_SYMLINKS_MAX):
+        is_number = target.name.isascii() and target.name.isdigit() and len(target.name) < 10
+        if is_number and (match := _DESCRIPTOR_DIRECTORY.fullmatch(os.path.realpath(target.parent))):
+            is_own = match[1] is None or match[1] == Path(os.path.realpath("/proc/self")).name
+            return int(target.name), is_own
+        try:
+            target = target.parent / target.readlink()
+        except OSError:
+            break
+    return None
+
+
+def own_descriptor(target: Path) -> int | None:
+    """Return the descriptor of this process that `target` leads to, if any."""
+    entry = _descriptor_entry(target)
+    return entry[0] if entry is not None and entry[1] else None
+
+
+def open_special(target: Path, buffering: int = -1) -> BinaryIO:
+    """Open a target for which `is_special` holds. An open stream is continued, not truncated."""
+    try:
+        if (fd := own_descriptor(target)) is not None:  # reopening would lose the offset, and fails for a socket
+            return open(target, "wb", buffering, opener=lambda *_: os.dup(fd))
+        return target.open("ab" if target.is_file() else "wb", buffering)
+    except OSError as error:
+        raise local_error(error, "open", target) from None
+
+
 def is_special(target: Path) -> bool:
-    """Whether this name leads to a device, a pipe or a socket: it is written into, never replaced."""
+    """Whether `target` leads to an open stream, a device, a FIFO or a socket: it is written into, never replaced."""
+    if _descriptor_entry(target) is not None:
+        return not target.is_dir()
     try:
         mode = target.stat().st_mode
     except OSError:
@@ -413,11 +454,11 @@ def drop_special_link(target: Path) -> None:
 def replacing(target: Path, mode: int = PUBLIC_MODE) -> Iterator[BinaryIO]:
     """Yield a stream for the content of a local file that the user named: it appears whole when the block ends well.
 
-    A link stays one; a device or a pipe gets the bytes as they come.
+    A symbolic link is followed. An open stream, a device or a FIFO receives the bytes as they are written.
     """
     try:
         if is_special(target):
-            with target.open("wb") as special:
+            with open_special(target) as special:
                 yield special
             return
         file = NewFile(Path(os.path.realpath(target)), mode)
@@ -449,6 +490,13 @@ def _allocate(fd: int, size: int) -> bool:
             return False
         raise
     return True
+
+
+def _open_unnamed(directory: str | Path, mode: int) -> int:
+    """Create an unnamed file in `directory`; raise `OSError` if the system or the file system lacks O_TMPFILE."""
+    if not hasattr(os, "O_TMPFILE"):
+        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+    return os.open(directory, os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, mode)
 
 
 def _proc_name(fd: int) -> str:

@@ -20,6 +20,7 @@ import platformdirs
 from dfs import paths
 from dfs.config import REPLICATION_MAX, decode_text
 from dfs.errors import ConfigError, DfsError
+from dfs.formatting import shell_quote
 
 if TYPE_CHECKING:
     from dfs.client.rpc.connections import ReadRules
@@ -188,4 +189,4 @@ def _replace_file(target: Path, data: bytes) -> None:
 
 
 def _way_out(path: Path) -> str:
-    return f"repair it, or start afresh with: rm {path}"
+    return f"repair it, or start afresh with: rm {shell_quote(str(path))}"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import shlex
 import signal
 import sys
 import time
@@ -19,6 +18,7 @@ from pathlib import Path
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
+from dfs.formatting import shell_quote
 from dfs.local.findings import complaint_in, reason_in, told_together
 from dfs.local.health import led_masters, wait_until_healthy
 from dfs.local.ports import other_hundred
@@ -233,7 +233,7 @@ class LocalCluster:
         found = other_hundred([address for _, address in self._addresses()])
         if found is None:
             return ""
-        file = shlex.quote(str(self.config.source))
+        file = shell_quote(str(self.config.source))
         return (
             " If that is another cluster, as another user's, give this one ports of its own:"
             f" sed -i s/:{found[0]}/:{found[1]}/ {file}"

@@ -127,6 +127,8 @@ def _belongs_to_another_user(path: Path) -> bool:
 
 def measure_sync(folder: Path) -> float | None:
     """Return the median seconds of a small synced write to a file without a name; None where that cannot be made."""
+    if not hasattr(os, "O_TMPFILE"):
+        return None
     try:
         fd = os.open(folder, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
     except OSError:

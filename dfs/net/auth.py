@@ -23,6 +23,7 @@ from pathlib import Path
 
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import AlreadyExists, ConfigError, TokenExpired, TokenInvalid
+from dfs.formatting import shell_quote
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import Logger
 from dfs.net.session import NONCE_SIZE, Handshake, Hellos, Role
@@ -68,7 +69,7 @@ class ClusterKey:
         if len(secret) < SECRET_SIZE_MIN:
             raise ConfigError(
                 f"the cluster secret has {len(secret)} bytes, at least {SECRET_SIZE_MIN} are needed; "
-                "make a new one with `dfs secret`, or use 64 random hex digits"
+                "replace it on every node with 64 random hex digits, for example from `openssl rand -hex 32`"
             )
         root = hmac.digest(b"dfs cluster key 1\0" + cluster.encode(), secret, hashlib.sha256)
         handshake, token, raft = (
@@ -90,6 +91,7 @@ class ClusterKey:
 
 
 def _read_secret(path: Path) -> bytes:
+    quoted = shell_quote(str(path))
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a FIFO in its place must not hang us
     except FileNotFoundError:
@@ -100,7 +102,7 @@ def _read_secret(path: Path) -> bytes:
     except PermissionError:
         raise ConfigError(
             f"this user may not read the secret file {path}; as root, run: "
-            f"chgrp {_own_group()} {path} && chmod 640 {path}"
+            f"chgrp {shell_quote(_own_group())} {quoted} && chmod 640 {quoted}"
         ) from None
     except OSError as error:
         raise ConfigError(f"the secret file {path} cannot be opened: {error.strerror}") from None
@@ -112,7 +114,7 @@ def _read_secret(path: Path) -> bytes:
         if mode is not None:
             raise ConfigError(
                 f"the secret file {path} has mode {stat.S_IMODE(status.st_mode):04o}, so others can use it; "
-                f"run: chmod {mode:o} {path}"
+                f"run: chmod {mode:o} {quoted}"
             )
         content = os.read(fd, SECRET_SIZE_MAX + 1)
     except OSError as error:

@@ -484,13 +484,22 @@ def test_address_in_use_or_foreign_is_a_config_error_that_says_what_to_do() -> N
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_CONGESTION"), reason="this system has no choice of congestion control")
+def may_select_cubic() -> bool:
+    """Whether this user may select cubic: without CAP_NET_ADMIN it must be in tcp_allowed_congestion_control."""
+    with socket.socket() as probe:
+        try:
+            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
+        except (OSError, AttributeError):
+            return False
+    return True
+
+
 def test_bulk_connection_is_tuned_for_bulk(pair: Pair) -> None:
     for channel in pair:
         sock = channel._stream._socket
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-        default = Path("/proc/sys/net/ipv4/tcp_available_congestion_control")
-        if default.exists() and "cubic" in default.read_text():
+        if may_select_cubic():
             assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == b"cubic"
 
 

@@ -65,7 +65,9 @@ def test_every_workload_is_measured_beside_everything_it_is_compared_with(tmp_pa
     if not is_mountable():
         unmeasured = {workload for workload in unmeasured if not workload.startswith(MOUNTED)}
     assert not unmeasured, "aims that no measure can meet"
-    assert {calibration.group for calibration in report.calibrations} == {figure.group for figure in report.figures}
+    calibrated = {calibration.group for calibration in report.calibrations}
+    skipped = set() if is_mountable() else {"mount"}  # calibrated, but without figures
+    assert calibrated - skipped == {figure.group for figure in report.figures}
     assert list(peer.iterdir()) == [], "the peer's directory was not left as it was"
     assert left_behind(tmp_path, error) == []
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -19,6 +20,7 @@ from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, LocalError, exit_code_of
 from dfs.cli.group import Subverbs, Verb, json_option, pass_cli
 from dfs.cli.operands import REMOTE
+from dfs.cli.transfer.targets import check_inherited, is_stdout
 from dfs.client.admin import MasterAnswer
 from dfs.client.local_files import is_special, local_error, replacing
 from dfs.clock import Deadline
@@ -244,6 +246,8 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     from dfs.raft.checkpoint import read_pieces, verify_checkpoint
     from dfs.raft.folder import read_folder
 
+    file = "-" if is_stdout(file) else file
+    check_inherited(Path(file))
     is_file = file != "-" and not is_special(Path(file))
     if is_file and not force and Path(file).exists():
         raise LocalError(f"{file!r} exists; add -f to replace it")
@@ -256,8 +260,8 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
                 raise local_error(error, "make", file) from None
             cli.client.admin.fetch_state(cast(BinaryIO, fetched))
             fetched.flush()
-            path = Path(f"/proc/self/fd/{fetched.fileno()}")
-            pieces, index = read_pieces(path), verify_checkpoint(path).index
+            index = verify_checkpoint(_rewound_path(fetched.fileno())).index
+            pieces = read_pieces(_rewound_path(fetched.fileno()))
         else:
             state = MasterState()
             index = read_folder(data_dir, state).index
@@ -269,6 +273,13 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     if file != "-":
         records, name = output.count_text(count - 2, "record"), output.display(file)
         output.line(f"exported {records} of log index {index} to {name} ({output.size_text(size)})")
+
+
+def _rewound_path(fd: int) -> Path:
+    """Return a path that opens an unnamed file at its start."""
+    os.lseek(fd, 0, os.SEEK_SET)  # on macOS, opening /dev/fd/N duplicates the descriptor and shares its offset
+    path = Path(f"/proc/self/fd/{fd}")
+    return path if path.exists() else Path(f"/dev/fd/{fd}")
 
 
 @contextlib.contextmanager

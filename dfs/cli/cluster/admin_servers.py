@@ -14,6 +14,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Verb, json_option, pass_cli
 from dfs.config import parse_duration
 from dfs.errors import ConfigError
+from dfs.formatting import shell_quote
 from dfs.net.messages import BalanceServersReply
 from dfs.net.parts import BalanceStatus
 
@@ -83,7 +84,7 @@ def decommission(cli: Cli, name: str, is_plan: bool, is_cancel: bool, must_wait:
     elif is_plan:
         output.line(f"{reply.name}: {work}; nothing was changed")
     elif reply.mode == "drained":
-        output.line(f"{reply.name} is drained: safe to power off; then `dfs admin remove {reply.name}`")
+        output.line(f"{reply.name} is drained: safe to power off; then `dfs admin remove {shell_quote(reply.name)}`")
     else:
         output.line(f"{reply.name} is draining: {work}")
         output.line("see `dfs status`, or wait with --wait; undo with --cancel")

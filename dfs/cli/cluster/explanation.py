@@ -12,6 +12,7 @@ from functools import cached_property
 from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
 from dfs.client.fsck import ChunkVerdict, Problem, Totals
+from dfs.formatting import shell_quote
 from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import FileStatus, Kind, ServerStatus, TrashEntry
@@ -327,7 +328,8 @@ def _trash_lines(path: str, entry: TrashEntry, facts: Facts) -> list[str]:
     if left_ms > 0:
         until = f"until {output.local_time(entry.expires_ms)}, for another {duration_text(left_ms / 1000)}"
         free = f"the space is free {duration_text(facts.report.rules.garbage_grace_s)} (garbage_grace) later"
-        lines.append(f"Next: `dfs undelete {shown}` brings it back {until}. Then its chunks are released, and {free}.")
+        command = f"dfs undelete {shell_quote(entry.path)}"
+        lines.append(f"Next: `{command}` brings it back {until}. Then its chunks are released, and {free}.")
     else:
         lines.append("Next: its time is over; it is released at any moment.")
     return lines

@@ -5,7 +5,6 @@ Everything is printed as it is found: a walk over millions of files needs the me
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
@@ -24,6 +23,10 @@ from dfs.net.messages import SurveyFilesReply
 from dfs.net.parts import SurveyedFile
 
 _LABEL_WIDTH: Final = 28
+RAISED_GOAL: Final = (
+    "listed only because of a chunk shared with a file that has a higher replication (possibly in the trash or a"
+    " snapshot); `dfs fsck --files` shows the replication of each file, and `dfs setrep` lowers it"
+)
 
 
 @verb("fsck")
@@ -63,7 +66,7 @@ def fsck_verb(
         raise InvalidArgument(f"the pattern {path!r} matches {len(found)} paths; fsck checks one tree at a time")
     root = found[0].path
     racks = frozenset(server.info.rack for server in cli.client.cluster_status().servers if server.state != "dead")
-    totals = Totals()
+    totals, raised_count = Totals(), 0
     printer = (_JsonPrinter if as_json else _Printer)(root, with_files, with_blocks or with_locations, with_locations)
     inspection, trees = cli.client.inspection, [root]
     try:
@@ -76,10 +79,14 @@ def fsck_verb(
                 verdicts = [judge_chunk(chunk, page.servers, findings, racks) for chunk in page.chunks]
                 totals.add_page(page, verdicts, findings)
                 printer.page(tree, page, verdicts)
+                raised_count += sum(_lacks_only_raised_goal(file, verdicts) for file in page.files)
     except BaseException:
         printer.abort()
         raise
     printer.summary(totals, is_verified=verify)
+    if raised_count and not as_json:
+        sys.stdout.flush()
+        click.echo(f"dfs: fsck: {count_text(raised_count, 'file is', 'files are')} {RAISED_GOAL}", err=True)
     if not totals.is_healthy:
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED if totals.is_readable else exit_codes.EXIT_DATA_MISSING)
 
@@ -150,7 +157,7 @@ class _JsonPrinter(_Printer):
 
     def __init__(self, root: str, files: bool, chunks: bool, locations: bool) -> None:
         super().__init__(root, files, chunks, locations)
-        sys.stdout.write(f'{{"path": {json.dumps(root, ensure_ascii=False)},\n"files": ')
+        sys.stdout.write(f'{{"path": {output.json_text(root)},\n"files": ')
         self._array = output.JsonArray()
 
     def page(self, tree: str, page: SurveyFilesReply, verdicts: Sequence[ChunkVerdict]) -> None:
@@ -196,11 +203,19 @@ class _JsonPrinter(_Printer):
             "unasked_replicas": totals.unasked_count,
             "corrupt_replicas": totals.corrupt_replicas,
         }
-        output.line(f', "summary": {json.dumps(value, ensure_ascii=False)}}}')
+        output.line(f', "summary": {output.json_text(value)}}}')
 
 
 def full_path(root: str, file: SurveyedFile) -> str:
     return paths.join(root, file.path) if file.path else root
+
+
+def _lacks_only_raised_goal(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> bool:
+    """Whether a file has all the replicas it asks for, and is under-replicated only by another file's goal."""
+    bad = [verdicts[extent.chunk] for extent in file.extents if not verdicts[extent.chunk].is_healthy]
+    return bool(bad) and all(
+        verdict.problems == (Problem.UNDER_REPLICATED,) and verdict.good_count >= file.replication for verdict in bad
+    )
 
 
 def _problems(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> list[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import time
 from pathlib import Path
 from typing import Final
@@ -19,6 +18,7 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.cluster_search import system_config
 from dfs.config import DEFAULT_CONFIG, load_config
 from dfs.errors import ConfigError, DfsError
+from dfs.formatting import shell_quote
 from dfs.local.cluster import LocalCluster
 from dfs.local.health import check_state, describe_disks
 from dfs.net.parts import NewAttributes
@@ -72,8 +72,8 @@ def up_verb(cli: Cli, wait_s: float) -> None:
     else:
         output.line(f"cluster {config.name!r} was up already and is {health}: {nodes}")
     output.lines(f"  {text}" for text in failed)
-    output.line(f"  configuration  {config.source}")
-    output.line(f"  logs           {config.run_dir}")
+    output.line(f"  configuration  {output.for_terminal(str(config.source))}")
+    output.line(f"  logs           {output.for_terminal(str(config.run_dir))}")
     output.line(WHAT_TO_TYPE_NEXT)
 
 
@@ -123,7 +123,7 @@ def _remember(cli: Cli, path: Path) -> None:
     if settings.config and os.access(settings.config, os.R_OK):
         before = output.display(settings.config)
         click.echo(f"dfs: up: from now on your commands mean this cluster, not that of {before}", err=True)
-        click.echo(f"dfs: up: to go back to that one: dfs config config {shlex.quote(before)}", err=True)
+        click.echo(f"dfs: up: to go back to that one: dfs config config {shell_quote(settings.config)}", err=True)
     settings.config = str(path)
     settings.cwd = settings.previous_cwd = "/"
     try:
@@ -132,7 +132,7 @@ def _remember(cli: Cli, path: Path) -> None:
         why = output.escape_controls(error.message)
         click.echo(
             f"dfs: up: warning: the cluster is not remembered: {why}; until then name it with --config or"
-            f" DFS_CONFIG={output.display(str(path))}",
+            f" DFS_CONFIG={shell_quote(str(path))}",
             err=True,
         )
 
@@ -168,5 +168,5 @@ def down_verb(cli: Cli, grace_s: float) -> None:
     for found in mounts():
         if found.source.startswith(f"{config.name}:") and os.geteuid() in (0, found.user):
             folder = str(found.folder)
-            way = f"dfs umount {shlex.quote(folder)}"
-            output.line(f"still mounted: {output.display(folder)} (to take it away: {output.display(way)})")
+            way = f"dfs umount {shell_quote(folder)}"
+            output.line(f"still mounted: {output.display(folder)} (to take it away: {way})")

@@ -67,7 +67,10 @@ def _parse_time(text: str) -> int:
 def setrep_verb(
     cli: Cli, replication: int, paths: tuple[str, ...], recursive: bool, waits: bool, as_json: bool
 ) -> None:
-    """Set how many replicas the files PATHS shall have; copies are made or trimmed in the background."""
+    """Set how many replicas the files PATHS shall have; copies are made or trimmed in the background.
+
+    Small files that were stored together share chunks, as do copies. A chunk gets the highest replication of its files.
+    """
     failures = cli.failures()
     changed: list[dict[str, Any]] = []
     warn_of_replication(cli, replication)
@@ -106,5 +109,5 @@ def warn_of_replication(cli: Cli, replication: int | None) -> None:
     if count < replication:
         wanted = output.count_text(replication, "replica is", "replicas are")
         there = f"there {'is' if count == 1 else 'are'} {output.count_text(count, 'chunk server')}"
-        why = "these files are under-replicated until there are more"
+        why = "these files are under-replicated until there are more, as are files that share chunks with them"
         click.echo(f"dfs: {cli.verb}: warning: {wanted} wanted and {there}: {why}", err=True)

@@ -17,6 +17,7 @@ from dfs.cli.exit_codes import Failures
 from dfs.cli.group import F, json_option, pass_cli, stale_option, verb
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.quantities import AgeBound, Bound, Count, SizeBound
+from dfs.formatting import shell_quote
 from dfs.net.parts import FileStatus, Kind
 
 Condition = Callable[[Operand, FileStatus], bool]
@@ -106,7 +107,8 @@ def find_verb(
         output.lines(operand.shown for operand, _ in found)
     codes = [failure["code"] for failure in failures.kept]
     if codes == ["not_found"] and len(paths) == 1 and not (conditions or "/" in paths[0]):
-        click.echo(f"dfs: {cli.verb}: `dfs find -name {paths[0]!r}` looks for that name everywhere below", err=True)
+        command = f"dfs find -name {shell_quote(paths[0])}"
+        click.echo(f"dfs: {cli.verb}: `{command}` looks for that name everywhere below", err=True)
     failures.finish()
 
 

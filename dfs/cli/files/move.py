@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterable
@@ -11,13 +12,14 @@ import click
 
 from dfs import paths as path_rules
 from dfs.cli import output
-from dfs.cli.context import Cli
-from dfs.cli.exit_codes import LocalError
+from dfs.cli.context import Cli, without_address
+from dfs.cli.exit_codes import LocalError, report
 from dfs.cli.files.trash import grace_text
 from dfs.cli.group import json_option, pass_cli, verb
 from dfs.cli.operands import REMOTE, NewNames, Operand, expand, has_magic, operands
 from dfs.client.links import is_link_to
-from dfs.errors import AlreadyExists, IsADirectory, NotADirectory, NotFound
+from dfs.errors import AlreadyExists, InvalidName, IsADirectory, NotADirectory, NotFound
+from dfs.formatting import shell_quote
 from dfs.net.messages import DeleteReply
 from dfs.net.parts import FileStatus, Kind
 
@@ -190,6 +192,8 @@ def _to_target(
         raise NotADirectory(f"target {typed[-1]!r} is not a directory; several sources need one (`dfs mkdir` makes it)")
     if not is_directory and typed[-1].endswith("/") and status is not None:
         raise NotADirectory(f"target {typed[-1]!r} is a file, not a directory")
+    with contextlib.suppress(InvalidName):  # already reported as a failed operand
+        _warn_of_local_operand(cli, typed)
     names = NewNames()
     for source in sources:
         with failures.catch():
@@ -209,6 +213,28 @@ def _to_target(
                     raise
                 raise NotFound(f"{error}; the local file of that name is stored with `dfs put`") from error
     failures.finish()
+
+
+def _warn_of_local_operand(cli: Cli, typed: tuple[str, ...]) -> None:
+    """Warn if only one side has a `dfs:` prefix: the user probably takes the other side for a local path."""
+    *sources, target = typed
+    prefixed = [without_address(source) != source for source in sources]
+    if without_address(target) == target:
+        if not any(prefixed):
+            return
+        is_tree = any(_is_directory(cli, cli.resolve(source)) for source in sources)
+        operand, action, command = target, "download", "get -r" if is_tree else "get"
+    elif not any(prefixed) and all(os.path.lexists(one) and cli.client.exists(cli.resolve(one)) for one in sources):
+        operand, action, command = sources[0], "upload", "put -r" if any(map(os.path.isdir, sources)) else "put"
+    else:
+        return
+    words = ["dfs", command, *(["--"] if any(word.startswith("-") for word in typed) else []), *map(shell_quote, typed)]
+    where = f"{operand!r} is {cli.resolve(operand)!r} in the cluster, not a local path"
+    report(cli.verb, f"warning: {where}; to {action}, use `{' '.join(words)}`")
+
+
+def _is_directory(cli: Cli, path: str) -> bool:
+    return cli.client.exists(path) and cli.client.stat(path).kind is Kind.DIRECTORY
 
 
 def _is_declined(cli: Cli, target: str) -> bool:

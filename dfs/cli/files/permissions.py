@@ -88,7 +88,7 @@ def chmod_verb(cli: Cli, mode: str, paths: tuple[str, ...], recursive: bool) -> 
 
     They are kept and shown. They refuse nobody anything.
     """
-    umask = _umask()
+    umask = current_umask()
 
     def change(status: FileStatus) -> NewAttributes | None:
         return None if stat.S_ISLNK(status.mode) else NewAttributes(mode=changed_mode(mode, status.mode, umask))
@@ -125,7 +125,7 @@ def chgrp_verb(cli: Cli, group: str, paths: tuple[str, ...], recursive: bool, is
     _change(cli, paths, lambda _: NewAttributes(gid=gid), recursive=recursive, is_itself=is_itself)
 
 
-def _umask() -> int:
+def current_umask() -> int:
     import os
 
     umask = os.umask(0o022)

@@ -26,13 +26,13 @@ OF_FORMAT: Final = (
     " %a %A mode, %u %U user, %g %G group, %y time (UTC), %Y in milliseconds, \\n \\t \\0."
 )
 _ESCAPES: Final = {"n": "\n", "t": "\t", "0": "\0", "\\": "\\"}
-_KINDS: Final = {"file": "regular file", "link": "symbolic link", "pipe": "fifo", "socket": "socket"}
+_KINDS: Final = {"file": "regular file", "link": "symbolic link", "pipe": "fifo"}
 _FIELDS: Final[dict[str, Callable[[Operand, FileStatus], str]]] = {
     "%": lambda _operand, _status: "%",
-    "n": lambda operand, _: operand.typed,
+    "n": lambda operand, _: output.for_terminal(operand.typed),
     "N": lambda operand, _: operand.shown,
-    "p": lambda operand, _: operand.path,
-    "F": lambda _, status: "directory" if status.kind is Kind.DIRECTORY else _KINDS[output.type_name(status)],
+    "p": lambda operand, _: output.for_terminal(operand.path),
+    "F": lambda _, status: _KINDS.get(output.type_name(status), output.type_name(status)),
     "a": lambda _, status: f"{status.mode & 0o7777:o}",
     "A": lambda _, status: stat.filemode(status.mode),
     "u": lambda _, status: str(status.uid),
@@ -151,7 +151,10 @@ def test_verb(cli: Cli, path: str, question: str | None) -> None:
 @json_option
 @pass_cli
 def checksum_verb(cli: Cli, paths: tuple[str, ...], with_sha256: bool, as_json: bool) -> None:
-    """Print the CRC32C of the content of PATHS; it is composed from the chunks' checksums without reading them."""
+    """Print the CRC32C of the content of PATHS; it is composed from the chunks' checksums without reading them.
+
+    CRC32C detects accidental corruption. Different files can have the same CRC32C: use --sha256 to compare files.
+    """
     failures = cli.failures()
     sums: list[dict[str, Any]] = []
     for operand, status in statuses(cli, paths, failures):

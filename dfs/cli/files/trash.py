@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import Any
 
 import click
@@ -14,6 +13,7 @@ from dfs.cli.group import Subverbs, Verb, human_option, json_option, pass_cli, v
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count
 from dfs.errors import DfsError, NotFound
+from dfs.formatting import shell_quote
 from dfs.net.parts import TrashEntry
 
 
@@ -40,7 +40,7 @@ def undelete_verb(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, 
                 above = [directory for directory in above if paths.is_below(path, directory)]
                 hint = "`dfs trash` lists what is there"
                 if above:
-                    hint = f"`dfs undelete {shlex.quote(above[-1])}` brings back the directory that it was in"
+                    hint = f"`dfs undelete {shell_quote(above[-1])}` brings back the directory that it was in"
                 raise NotFound(f"{error}; {hint}") from error
             restored.append(output.file_json(status, status.path))
             if not as_json:

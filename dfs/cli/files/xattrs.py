@@ -27,7 +27,8 @@ def shown_value(value: bytes) -> str:
         value.decode()
     except UnicodeDecodeError:
         return "0s" + base64.b64encode(value).decode()
-    return '"' + _UNSAFE.sub(lambda match: b"\\%03o" % match[0][0], value).decode() + '"'
+    text = _UNSAFE.sub(lambda match: b"\\%03o" % match[0][0], value).decode()
+    return f'"{output.for_terminal(text, output.escape_octal)}"'
 
 
 def typed_value(text: str) -> bytes:

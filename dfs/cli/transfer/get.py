@@ -6,7 +6,7 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -17,14 +17,16 @@ import click
 from dfs import paths as path_rules
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError, TargetExists
+from dfs.cli.files.permissions import current_umask
 from dfs.cli.group import json_option, pass_cli, stale_option, verb
 from dfs.cli.operands import NewNames, TransferPath, operands, same_name, statuses
 from dfs.cli.transfer.cluster_directories import check_fetched
 from dfs.cli.transfer.filters import PatternVerb, pattern_options
-from dfs.cli.transfer.runner import STREAM, Run, run_transfer
+from dfs.cli.transfer.runner import Run, run_transfer
+from dfs.cli.transfer.targets import check_inherited, is_stdout
 from dfs.cli.transfer.walk import local_child, remote_pages
 from dfs.client.attributes import set_local
-from dfs.client.local_files import drop_special_link, replacing, settle
+from dfs.client.local_files import drop_special_link, is_special, open_special, replacing, settle
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import AlreadyExists, DfsError, IsADirectory
 from dfs.net.messages import LocateManyReply
@@ -51,7 +53,8 @@ def get_verb(
     """Fetch SOURCE... to the local TARGET (default: the current folder); the target `-` is stdout.
 
     An existing folder as TARGET takes the sources in under their own names. Every byte is verified; a file appears
-    complete or not at all. With -f a replaced file leaves its mode and owner to the new one.
+    complete or not at all. With -f a replaced file leaves its mode and owner to the new one. A new file gets the
+    execute bits of its source, subject to the umask. A device, a FIFO or /dev/fd/N is written into, never replaced.
     """
     typed, target = (paths, ".") if len(paths) == 1 else (paths[:-1], paths[-1])
     if not target:  # Path("") would be the current folder
@@ -59,13 +62,14 @@ def get_verb(
     if options["force"] and options["skips_existing"]:
         raise click.UsageError("-f and --skip-existing contradict each other; give one of them")
     failures = cli.failures()
-    if target == STREAM:
+    if is_stdout(target):
         for operand in operands(cli, typed, failures):
             with failures.catch():
                 cli.client.get(operand.path, sys.stdout.buffer)
         sys.stdout.buffer.flush()
         failures.finish()
         return
+    check_inherited(Path(target))
     sources = []
     for operand, status in statuses(cli, typed, failures):
         if status.kind is Kind.DIRECTORY and not recursive:
@@ -79,10 +83,10 @@ def get_verb(
     is_directory, is_many = here.is_dir(), len(typed) > 1 or len(sources) > 1
     if not is_directory and (is_many or (target.endswith("/") and sources[0][1].kind is Kind.FILE)):
         raise LocalError(f"the local target {target!r} is not a directory; make it first, or name another")
-    in_parallel = is_many or recursive
+    in_parallel, umask = is_many or recursive, current_umask()
     with run_transfer(cli, sum(status.size for _, status in sources), in_parallel=in_parallel) as run:
         run.is_verbose = verbose and not as_json
-        fetching = _Fetching(run, **options)
+        fetching = _Fetching(run, umask, **options)
         names = NewNames()
         for operand, status in sources:
             with run.failures.catch():
@@ -109,7 +113,8 @@ def getmerge_verb(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
     if len(paths) < 2:
         raise click.UsageError("give one or more remote files or directories, and the local file")
     failures = cli.failures()
-    with nullcontext(sys.stdout.buffer) if paths[-1] == STREAM else replacing(Path(paths[-1])) as stream:
+    check_inherited(Path(paths[-1]))
+    with nullcontext(sys.stdout.buffer) if is_stdout(paths[-1]) else replacing(Path(paths[-1])) as stream:
         for operand, status in statuses(cli, paths[:-1], failures):
             found = [operand.path]
             if status.kind is Kind.DIRECTORY:
@@ -127,6 +132,7 @@ class _Fetching:
     """One run of `get`, and how it was asked to fetch."""
 
     run: Run
+    umask: int
     force: bool
     preserve: bool
     skips_existing: bool
@@ -170,6 +176,8 @@ class _Fetching:
             try:
                 if self.preserve:
                     set_local(item.target, item.file)
+                else:
+                    self._add_execute_bits(item.target, item.file.mode)
             except OSError as error:  # somebody removed it, or that file system keeps no times: one file's trouble
                 run.failed(item.path, error)
 
@@ -184,8 +192,10 @@ class _Fetching:
         if os.path.lexists(local):
             if not self.force:
                 raise _exists(local)
+            if is_special(local) and not local.is_symlink():
+                raise LocalError(f"{str(local)!r} is a device, FIFO or socket; a symbolic link does not replace it")
             local.unlink()
-        local.symlink_to(os.fsdecode(link))
+        local.symlink_to(path_rules.decode_name(link))
         self.run.arrived(str(local), 0)
 
     def _get_into_tree(self, size: int, path: str, local: Path) -> None:
@@ -204,8 +214,8 @@ class _Fetching:
             return
         if local.is_dir():
             raise LocalError(f"the local target {str(local)!r} is a directory; a file does not replace it")
-        if local.exists() and not local.is_file():
-            with local.open("wb") as stream:  # /dev/null, a pipe
+        if is_special(local):
+            with open_special(local) as stream:
                 self.run.cli.client.get(path, stream, progress=self.run.advance)
             self.run.arrived(str(local), size)
             return
@@ -215,7 +225,14 @@ class _Fetching:
             raise _exists(local)
         self._fetch(path, local)
 
+    def _add_execute_bits(self, local: Path, mode: int) -> None:
+        """Give a new local file the execute bits of its source, subject to the umask."""
+        if bits := mode & 0o111 & ~self.umask:
+            with suppress(PermissionError):  # a file system without modes, such as FAT
+                local.chmod(stat.S_IMODE(local.stat().st_mode) | bits)
+
     def _fetch(self, path: str, local: Path) -> None:
+        keeps_mode = self.force and local.is_file() and not local.is_symlink()
         try:
             status = self.run.cli.client.get(path, local, overwrite=self.force, progress=self.run.advance)
         except AlreadyExists as error:
@@ -225,6 +242,8 @@ class _Fetching:
         if self.preserve:
             settle(local)
             set_local(local, status)
+        elif not keeps_mode:
+            self._add_execute_bits(local, status.mode)
         self.run.arrived(str(local), status.size)
 
 

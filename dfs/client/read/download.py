@@ -14,7 +14,7 @@ from msgspec import structs
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE, combine, crc32c
 from dfs.client.appender import TailSource
-from dfs.client.local_files import NewFile, check_absent, is_special, local_error
+from dfs.client.local_files import NewFile, check_absent, is_special, local_error, open_special
 from dfs.client.open_file import DfsFile, ExtentTable
 from dfs.client.parallel import Cancellation, Meter, in_order
 from dfs.client.plan import Located, ReadPlan, clip_range, pick, plan_reads
@@ -188,11 +188,7 @@ class Download:
         if not overwrite:
             check_absent(target)
         elif is_special(target):
-            try:
-                stream = target.open("wb", buffering=0)
-            except OSError as error:
-                raise local_error(error, "open", target) from None
-            with stream:
+            with open_special(target, buffering=0) as stream:
                 return self.get(path, stream, offset=offset, length=length, progress=progress)
         version = self._open(path)
         file = NewFile(target)

@@ -25,6 +25,7 @@ from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.client.write.allocation import Allocator, ChunkReserve
 from dfs.client.write.chunks import ChunkNotWritten, ChunkSource, ChunkWriter, sync_s
 from dfs.clock import draw
+from dfs.formatting import shell_quote
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.log import get_logger
 from dfs.net import messages as m
@@ -326,7 +327,7 @@ class Upload(Caller):
                 raise errors.QuotaExceeded(
                     f"the quota of {quota.path!r} is {quota.stored_size} bytes with all replicas; "
                     f"{quota.stored_size_used} are used, {growth} more are wanted for {path!r}. Remove some files, or "
-                    f"have the quota raised: dfs quota set --bytes SIZE {quota.path!r}",
+                    f"have the quota raised: dfs quota set --bytes SIZE {shell_quote(quota.path)}",
                     directory=quota.path,
                 )
 

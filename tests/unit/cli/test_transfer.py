@@ -474,6 +474,7 @@ def test_repack_says_what_it_moved(client: MemoryClient, run: Run) -> None:
 def test_get_writes_into_what_is_no_regular_file(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     client.put(io.BytesIO(b"data"), "/f")
     reader, writer = os.pipe()
+    os.set_inheritable(writer, True)  # like a descriptor that the shell passed
     (tmp_path / "out").symlink_to(f"/proc/self/fd/{writer}")  # as /dev/stdout is
     assert run("get", "-f", "/f", "/dev/null").exit_code == 0
     assert run("get", "-f", "/f", tmp_path / "out").exit_code == 0

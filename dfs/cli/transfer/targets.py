@@ -1,0 +1,28 @@
+"""Checks of a local file that a command is told to write."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from dfs.cli.exit_codes import LocalError
+from dfs.client.local_files import own_descriptor
+
+
+def is_stdout(target: str) -> bool:
+    """Whether `target` is `-` or a name of standard output, such as /dev/stdout."""
+    return target == "-" or own_descriptor(Path(target)) == 1
+
+
+def check_inherited(target: Path) -> None:
+    """Raise `LocalError` if `target` names a descriptor that the caller did not pass to this process.
+
+    That number may belong to one of the client's own connections.
+    """
+    if (fd := own_descriptor(target)) is None:
+        return
+    with contextlib.suppress(OSError):
+        if fd <= 2 or os.get_inheritable(fd):  # Python opens its own descriptors with O_CLOEXEC
+            return
+    raise LocalError(f"cannot write to {str(target)!r}: descriptor {fd} is not open")
