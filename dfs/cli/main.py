@@ -39,7 +39,7 @@ def _restart_in_utf8_mode() -> None:
             arguments = file.read().split(b"\0")[:-1]
     except OSError:
         arguments = [os.fsencode(argument) for argument in sys.orig_argv]
-    os.execv(sys.executable, [sys.executable, "-X", "utf8", *arguments[1:]])  # noqa: S606 - this same program
+    os.execv(sys.executable, [os.fsencode(sys.executable), b"-X", b"utf8", *arguments[1:]])  # noqa: S606
 
 
 def main() -> NoReturn:
