@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import getopt
 import os
 import sys
 from functools import partial
@@ -21,11 +22,14 @@ if TYPE_CHECKING:
     from dfs.mount.device import Mount
 
 OPTIONS: Final = (
-    "Comma-separated: ro, allow_other, private, async, wait, timeout=30s, memory=256MiB, config=FILE, log=FILE."
+    "Comma-separated mount options: ro, rw, exec, noexec, symfollow, nosymfollow, allow_other, no_allow_other,"
+    " close=sync|async, locks=global|local, wait, timeout=30s, memory=256MiB, config=FILE, log=FILE, remount, and for"
+    " SELinux context=, fscontext=, defcontext=, rootcontext=. Deprecated names: private (no_allow_other), async"
+    " (close=async), sync (close=sync). Other generic options of mount(8) are accepted and have no effect."
 )
 FOREGROUND: Final = "Stay in the foreground; end with Ctrl-C."
 RESTART: Final = "Let the installed version of dfs serve a mounted FOLDER; programs go on."
-HELPER_USAGE: Final = "usage: mount.dfs [dfs:]/PATH FOLDER [-o OPTIONS]   (called by mount(8) for the type dfs)"
+HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]"
 
 
 @verb("mount")
@@ -34,6 +38,8 @@ HELPER_USAGE: Final = "usage: mount.dfs [dfs:]/PATH FOLDER [-o OPTIONS]   (calle
 @click.option("--path", "remote", default="/", metavar="DIRECTORY", help="Mount this directory of the cluster (/).")
 @click.option("-f", "--foreground", is_flag=True, help=FOREGROUND)
 @click.option("--restart", "is_restart", is_flag=True, help=RESTART)
+@click.option("--source", default="", hidden=True)  # these two are for mount.dfs
+@click.option("--fake", "is_fake", is_flag=True, hidden=True)
 @json_option
 @pass_cli
 def mount_verb(
@@ -43,13 +49,15 @@ def mount_verb(
     remote: str,
     foreground: bool,
     is_restart: bool,
+    source: str,
+    is_fake: bool,
     as_json: bool,
 ) -> None:
     """Make the cluster a folder of this machine, which every program can use; without FOLDER list such folders.
 
     Returns when the folder works. `dfs umount FOLDER` takes it away.
     """
-    from dfs.mount.device import mounts, restart
+    from dfs.mount.device import mounts, remount, restart
 
     if folder is None:
         _show(mounts(), as_json=cli.wants_json(as_json))
@@ -58,15 +66,27 @@ def mount_verb(
         output.line(f"{output.display(str(folder))} is served by dfs {restart(folder)}")
         return
     from dfs.mount.daemon import Task, check_folder, in_background, serve
-    from dfs.mount.options import MountOptions, parse_options
+    from dfs.mount.options import DEFAULT_LABEL, MountOptions, not_remountable, parse_options, split_source
 
     chosen = parse_options(",".join(options), MountOptions(timeout_s=cli.timeout_s or MountOptions().timeout_s))
+    if chosen.is_remount:
+        remount(folder, chosen, is_fake=is_fake)
+        if ignored := not_remountable(",".join(options)):
+            _warn(f"remount does not apply {', '.join(ignored)}; to change that, unmount and mount again")
+        return
     cli.config = chosen.config or cli.config
     access, _ = cli.access()
     path, is_new = cli.resolve(remote), _is_missing(folder)
-    place = check_folder(folder)
+    place = check_folder(folder, is_fake=is_fake)
+    if is_fake:
+        return
+    with contextlib.suppress(OSError), os.scandir(place) as entries:
+        if any(entries):
+            _warn(f"{str(place)!r} is not empty; its files are hidden until it is unmounted")
+    # `mount -a` recognises an entry by its source. A misleading label would hide this cluster's mount from `dfs sync`.
+    recorded = source if split_source(source)[0] in (DEFAULT_LABEL, access.cluster) else ""
     log_file = Path(chosen.log).absolute() if chosen.log else None if foreground else _log_file(place)
-    task = Task(access, path, place, chosen, log_file)
+    task = Task(access, path, place, chosen, log_file, recorded)
     status = 1
     try:
         if foreground:
@@ -78,6 +98,10 @@ def mount_verb(
             with contextlib.suppress(OSError):
                 place.rmdir()  # or programs would write to this machine's disk
     raise click.exceptions.Exit(status)
+
+
+def _warn(text: str) -> None:
+    exit_codes.report("mount", f"warning: {output.escape_controls(text)}")
 
 
 def _say_mounted(folder: Path) -> None:
@@ -130,20 +154,32 @@ def umount_verb(_cli: Cli, folder: Path, lazy: bool) -> None:
 
 
 def mount_helper() -> NoReturn:
-    """Be `mount.dfs SOURCE FOLDER [-sfnv] [-o OPTIONS]`, which mount(8) calls for entries of the type dfs."""
-    words, options, rest = sys.argv[1:], "", []
-    while words:
-        word = words.pop(0)
-        if word in ("-o", "-t", "-N"):
-            value = words.pop(0) if words else ""
-            options = value if word == "-o" else options
-        elif not word.startswith("-"):
-            rest.append(word)
-    if len(rest) != 2:
-        sys.exit(HELPER_USAGE)
-    source, folder = rest
-    path = source if source.startswith("/") else source.partition(":")[2]
+    """Run `mount.dfs`, the external helper that mount(8) calls for the type dfs, by translating it to `dfs mount`."""
     from dfs.cli.main import main
+    from dfs.formatting import shell_quote
+    from dfs.mount.device import enter_namespace
+    from dfs.mount.options import split_source, without_unknown
 
-    sys.argv[1:] = ["mount", "--path", path if path.startswith("/") else "/", "-o", options, "--", folder]
+    os.environ.pop("POSIXLY_CORRECT", None)  # mount(8) puts the options after the operands
+    try:
+        pairs, operands = getopt.gnu_getopt(sys.argv[1:], "sfnvrwN:o:t:")  # -n and -t need no action
+    except getopt.GetoptError as error:
+        sys.exit(f"mount.dfs: {error}\n{HELPER_USAGE}")
+    if len(operands) != 2:
+        sys.exit(HELPER_USAGE)
+    (source, folder), flags = operands, dict(pairs)
+    options = ",".join({"-r": "ro", "-w": "rw"}.get(flag, value) for flag, value in pairs if flag in ("-o", "-r", "-w"))
+    if "-s" in flags:
+        options = without_unknown(options)
+    if "-N" in flags:
+        folder = str(Path(folder).absolute())  # entering a namespace changes the working directory
+        try:
+            enter_namespace(flags["-N"])
+        except OSError as error:
+            sys.exit(f"mount.dfs: cannot enter mount namespace {flags['-N']!r}: {error.strerror}")
+    fake = ["--fake"] if "-f" in flags else []
+    sys.argv[1:] = ["mount", *fake, "--source", source, "--path", split_source(source)[1], "-o", options, "--", folder]
+    if "-v" in flags:
+        output.line(f"mount.dfs: dfs {' '.join(map(shell_quote, sys.argv[1:]))}")
+        sys.stdout.flush()  # before the daemon forks
     main()

@@ -47,12 +47,14 @@ from dfs.system.signals import handled
 READY: Final = b"ready"
 ASK_AGAIN_S: Final = 1.0  # between two attempts to reach a cluster that is waited for
 SAY_AGAIN_S: Final = 60.0  # between two lines in the log about it
+# Only mount(2) needs these options. A release that does not know one would refuse to take over after a downgrade.
+_NOT_HANDED_OVER: Final = ("follows_symlinks", "is_remount", "selinux")
 _MAY_PASS: Final = (ConnectionFailed, DeadlineExceeded, NoQuorum, NotLeader, Overloaded)
 
 log = get_logger(__name__)
 
 
-def check_folder(folder: Path) -> Path:
+def check_folder(folder: Path, *, is_fake: bool = False) -> Path:
     """Return the full path of a folder that something can be mounted on. One that is missing is made, and a mount whose
     server has died is taken away."""
     folder = Path(os.path.realpath(folder))
@@ -61,10 +63,13 @@ def check_folder(folder: Path) -> Path:
     if any(found.folder == folder for found in mounts()):
         if not _is_dead(folder):
             raise AlreadyExists(f"{str(folder)!r} is mounted already; `dfs umount` takes it away")
+        if is_fake:
+            return folder
         detach(folder)
     try:
-        folder.mkdir(exist_ok=True)
-        mode = folder.stat().st_mode
+        if not is_fake:
+            folder.mkdir(exist_ok=True)
+        mode = (folder if os.path.lexists(folder) else folder.parent).stat().st_mode
     except FileNotFoundError:
         raise NotFound(f"there is no folder {str(folder.parent)!r} to make {folder.name!r} in") from None
     except FileExistsError:
@@ -91,13 +96,15 @@ class Task(NamedTuple):
     folder: Path
     options: MountOptions
     log_file: Path | None
+    source: str = ""  # for the mount table, instead of CLUSTER:PATH
 
     def to_text(self, held: Held) -> str:
         """Return this as an argument of `main`."""
         access = asdict(self.access) | {"secret_file": str(self.access.secret_file)}
         kept = {"memory": held.memory, "device": held.device, "is_ending": held.is_ending}
         log_file = None if self.log_file is None else str(self.log_file)
-        known = {"path": self.path, "folder": str(self.folder), "options": asdict(self.options), "log": log_file}
+        options = {name: value for name, value in asdict(self.options).items() if name not in _NOT_HANDED_OVER}
+        known = {"path": self.path, "folder": str(self.folder), "options": options, "log": log_file}
         return json.dumps({"access": access, "held": kept, **known})
 
     @classmethod
@@ -193,15 +200,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
     with MountClient(task.access, timeout_s=options.timeout_s, notes=notes.calls) as client:
         if held.is_first:
             _reach(client, is_patient=options.is_patient, waiting=waiting)
-            is_shared = not os.geteuid() if options.is_shared is None else options.is_shared
-            source = f"{task.access.cluster}:{task.path}"
-            fd = mount(
-                folder,
-                source,
-                is_read_only=options.is_read_only,
-                is_shared=is_shared,
-                has_programs=options.has_programs,
-            )
+            fd = mount(folder, task.source or f"{task.access.cluster}:{task.path}", options)
         else:
             fd = held.device
         locks = k.LOCKS if options.has_locks else k.NOTHING

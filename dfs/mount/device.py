@@ -20,7 +20,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from dfs import paths
 from dfs.errors import ConfigError, InvalidArgument, LocalFileError, Unsupported
+from dfs.mount.options import DEFAULT_LABEL, MountOptions, split_source
 
 DEVICE: Final = Path("/dev/fuse")
 KIND: Final = "fuse.dfs"  # of a file system, as in /proc/mounts
@@ -36,7 +38,12 @@ READ_ONLY: Final = 1  # flags of mount(2) and umount2(2)
 NO_SUID: Final = 2
 NO_DEVICES: Final = 4
 NO_PROGRAMS: Final = 8
+REMOUNT: Final = 32
+NO_SYMFOLLOW: Final = 256
 DETACH: Final = 2
+CLONE_NEWNS: Final = 0x20000
+DEFAULTS: Final = MountOptions()
+APPARMOR: Final = Path("/etc/apparmor.d/fusermount3")  # the profile of Ubuntu 25.04 and later
 _NOT_TOLD: Final = frozenset(  # by a server that is gone, or of an earlier release, or of a user who lets nobody in
     {errno.ENOTCONN, errno.ECONNABORTED, errno.EOPNOTSUPP, errno.ENODATA, errno.EACCES, errno.EPERM}
 )
@@ -54,6 +61,15 @@ class Mount:
     number: str
     options: str
     user: int = 0
+
+    @property
+    def path(self) -> str:
+        """The mounted directory of the cluster."""
+        return paths.normalise(split_source(self.source)[1])
+
+    def may_belong_to(self, cluster: str) -> bool:
+        """Return false if the source names another cluster. A source from /etc/fstab often names none."""
+        return split_source(self.source)[0] in (cluster, DEFAULT_LABEL)
 
 
 def mounts() -> list[Mount]:
@@ -112,11 +128,8 @@ def _require(folder: Path) -> None:
         raise InvalidArgument(f"{str(folder)!r} is not a folder that dfs has mounted; `dfs mount` lists them")
 
 
-def mount(
-    folder: Path, source: str, *, is_read_only: bool = False, is_shared: bool = False, has_programs: bool = True
-) -> int:
-    """Mount a folder; return the descriptor that its requests come from. `is_shared`: other users may enter, too;
-    `has_programs`: files can be run."""
+def mount(folder: Path, source: str, options: MountOptions = DEFAULTS) -> int:
+    """Mount a FUSE file system and return the descriptor from which its requests are read."""
     if not DEVICE.exists():
         raise ConfigError(
             f"{DEVICE} is missing: this machine's kernel has no FUSE (try: modprobe fuse), or a container"
@@ -129,26 +142,57 @@ def mount(
             f"this user cannot open {DEVICE}: {error.strerror}; let all users open it (chmod 666 {DEVICE}), and a"
             f" container use it (--device {DEVICE})"
         ) from None
+    is_shared = not os.geteuid() if options.is_shared is None else options.is_shared
+    words = ["default_permissions", *(["allow_other"] if is_shared else []), *options.selinux]
     if os.geteuid():
         os.close(fd)
-        words = ["ro" if is_read_only else "rw", *(["allow_other"] if is_shared else [])]
-        return _mount_by_helper(folder, source, [*words, *([] if has_programs else ["noexec"])])
-    options = f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()},default_permissions"
-    options += ",allow_other" if is_shared else ""
-    flags = NO_SUID | NO_DEVICES | (READ_ONLY if is_read_only else 0) | (0 if has_programs else NO_PROGRAMS)
+        return _mount_by_helper(folder, source, [*words, *_flags(options)])
+    data = ",".join([f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}", *words])
     libc = ctypes.CDLL(None, use_errno=True)
     arguments = (os.fsencode(text) for text in (source, folder, KIND))
-    if libc.mount(*arguments, ctypes.c_ulong(flags), options.encode()):
+    if libc.mount(*arguments, ctypes.c_ulong(sum(_flags(options).values())), os.fsencode(data)):
         os.close(fd)
         raise _error(ctypes.get_errno(), "mount", folder)
     return fd
+
+
+def _flags(options: MountOptions) -> dict[str, int]:
+    """Return the flags for mount(2), keyed by their names for fusermount3."""
+    return (
+        {"nosuid": NO_SUID, "nodev": NO_DEVICES}
+        | ({"ro": READ_ONLY} if options.is_read_only else {})
+        | ({} if options.has_programs else {"noexec": NO_PROGRAMS})
+        | ({} if options.follows_symlinks else {"nosymfollow": NO_SYMFOLLOW})
+    )
+
+
+def remount(folder: Path, options: MountOptions, *, is_fake: bool = False) -> None:
+    """Replace the kernel's flags of a mount. Dirty data is committed before the mount becomes read-only."""
+    place = mounted_at(folder.absolute())
+    _require(place)
+    if os.geteuid():
+        raise LocalFileError(f"cannot remount {str(place)!r}: only root can; unmount it and mount it again instead")
+    if is_fake:
+        return
+    if options.is_read_only:
+        _wait_until_stored(place)
+    flags = ctypes.c_ulong(REMOUNT | sum(_flags(options).values()))
+    if ctypes.CDLL(None, use_errno=True).mount(None, os.fsencode(place), None, flags, None):
+        raise _error(ctypes.get_errno(), "remount", place)
+
+
+def enter_namespace(namespace: str) -> None:
+    """Move this single-threaded process to the mount namespace of a process ID or a namespace file."""
+    with Path(f"/proc/{namespace}/ns/mnt" if namespace.isdecimal() else namespace).open("rb") as file:
+        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), CLONE_NEWNS):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _mount_by_helper(folder: Path, source: str, words: list[str]) -> int:
     program = shutil.which(HELPER)
     if program is None:
         raise ConfigError(f"{HELPER} is missing, which mounts for users; install the package fuse3, or mount as root")
-    options = ",".join([f"fsname={source.replace(',', '_')}", "subtype=dfs", "default_permissions", *words])
+    options = ",".join([f"fsname={source.replace(',', '_')}", "subtype=dfs", *words])
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     with ours, theirs:
         environ = {**os.environ, "_FUSE_COMMFD": str(theirs.fileno())}
@@ -162,7 +206,13 @@ def _mount_by_helper(folder: Path, source: str, words: list[str]) -> int:
             check=False,
         )
         if done.returncode:
-            raise LocalFileError(f"cannot mount {str(folder)!r}: {done.stderr.decode(errors='replace').strip()}")
+            reason = done.stderr.decode(errors="replace").strip()
+            if "Permission denied" in reason and APPARMOR.exists():
+                reason += (
+                    f"; AppArmor may restrict where {HELPER} can mount: use a mount point in your home directory, /mnt"
+                    f" or /media, or allow this one in {APPARMOR.parent}/local/{APPARMOR.name}"
+                )
+            raise LocalFileError(f"cannot mount {str(folder)!r}: {reason}")
         _, descriptors, _, _ = socket.recv_fds(ours, 1, 1)
     os.set_inheritable(descriptors[0], False)
     return descriptors[0]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -13,9 +14,15 @@ TIMEOUT_S: Final = 30.0  # after which a call to the cluster that does not answe
 TIMEOUT_MIN_S: Final = 1.0
 MEMORY_SIZE: Final = 256 * 1024 * 1024  # bytes that may wait to be stored
 MEMORY_SIZE_MIN: Final = 1024 * 1024
-# Words for mount(8) and systemd, and those of the kernel that change nothing here.
-_OF_OTHERS: Final = frozenset({"defaults", "rw", "auto", "noauto", "user", "users", "owner", "nofail", "_netdev"})
-_KERNELS: Final = frozenset({"dev", "nodev", "suid", "nosuid", "atime", "noatime", "relatime"})
+DEFAULT_LABEL: Final = "dfs"  # in a source such as dfs:/projects, it stands for any cluster
+# Generic options of mount(8) that have no effect here: a mount is always nosuid and nodev, stores no access times, and
+# commits directory changes synchronously.
+_IGNORED: Final = re.compile(
+    r"defaults|_netdev|nofail|silent|loud|dirsync|comment|u?helper|[xX]-.*|r?(shared|slave|unbindable)|rprivate"
+    r"|(no)?(auto|users?|owner|group|dev|suid|iversion|mand|lazytime|(dir|strict)?atime|relatime)"
+)
+_SELINUX: Final = ("context", "fscontext", "defcontext", "rootcontext")  # passed to the kernel
+_WORD: Final = re.compile(r'(?:"[^"]*"|[^,])+')  # a quoted value may contain commas
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +41,9 @@ class MountOptions:
     log: str = ""
     has_programs: bool = True
     is_patient: bool = False
+    follows_symlinks: bool = True
+    is_remount: bool = False
+    selinux: tuple[str, ...] = ()
 
 
 def _parse_locks(text: str) -> bool:
@@ -42,44 +52,80 @@ def _parse_locks(text: str) -> bool:
     return text == "global"
 
 
+def _parse_close(text: str) -> bool:
+    if text not in ("sync", "async"):
+        raise ConfigError("expected sync or async")
+    return text == "async"
+
+
 _WITH_VALUE: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "timeout": ("timeout_s", parse_duration),
     "memory": ("memory_size", parse_size),
     "locks": ("has_locks", _parse_locks),
+    "close": ("is_async", _parse_close),
     "config": ("config", str),
     "log": ("log", str),
 }
 _FLAGS: Final[dict[str, tuple[str, bool]]] = {
     "ro": ("is_read_only", True),
-    "allow_other": ("is_shared", True),
-    "private": ("is_shared", False),
-    "async": ("is_async", True),
-    "sync": ("is_async", False),
+    "rw": ("is_read_only", False),
     "exec": ("has_programs", True),
     "noexec": ("has_programs", False),
+    "symfollow": ("follows_symlinks", True),
+    "nosymfollow": ("follows_symlinks", False),
+    "allow_other": ("is_shared", True),
+    "no_allow_other": ("is_shared", False),
     "wait": ("is_patient", True),
+    "remount": ("is_remount", True),
 }
+# Deprecated names. mount(8) does not pass `private` or `async` to a helper, so they have no effect in /etc/fstab.
+_ALIASES: Final = {"private": "no_allow_other", "async": "close=async", "sync": "close=sync"}
+_REMOUNTABLE: Final = ("is_read_only", "has_programs", "follows_symlinks", "is_remount")
+NAMES: Final = (*_FLAGS, *(f"{name}=" for name in (*_WITH_VALUE, *_SELINUX)))
+
+
+def split_source(source: str) -> tuple[str, str]:
+    """Split `[LABEL:]PATH` into the label and an absolute path. A bare word such as `none` is a label."""
+    label, _, path = ("", "", source) if source.startswith("/") else source.partition(":")
+    return label or DEFAULT_LABEL, path if path.startswith("/") else f"/{path}"
+
+
+def _words(text: str) -> list[str]:
+    return [_ALIASES.get(word, word) for word in _WORD.findall(text)]
+
+
+def without_unknown(text: str) -> str:
+    """Remove the options that `parse_options` does not know, for `mount -s`."""
+    names = {name.rstrip("=") for name in NAMES}
+    return ",".join(word for word in _words(text) if word.partition("=")[0] in names)
+
+
+def not_remountable(text: str) -> list[str]:
+    """Return the options in a valid list that a remount cannot change."""
+    names = {name for name, (field, _) in (_FLAGS | _WITH_VALUE).items() if field not in _REMOUNTABLE}
+    return [word for word in _words(text) if word.partition("=")[0] in (*names, *_SELINUX)]
 
 
 def parse_options(text: str, defaults: MountOptions) -> MountOptions:
-    """Return what a comma-separated list says over `defaults`; raise `ConfigError` for what is unknown or wrong."""
+    """Apply a comma-separated list to `defaults`; the last value wins. Raise `ConfigError` for an invalid option."""
     found: dict[str, Any] = {}
-    for word in filter(None, text.split(",")):
+    for word in _words(text):
         name, has_value, value = word.partition("=")
-        if name in _OF_OTHERS | _KERNELS or name.startswith("x-") or name == "comment":
+        if _IGNORED.fullmatch(name):
             continue
-        if has_value and name in _WITH_VALUE:
+        if has_value and name in _SELINUX:
+            found["selinux"] = (*found.get("selinux", ()), word)
+        elif has_value and name in _WITH_VALUE:
             field, parse = _WITH_VALUE[name]
             try:
                 found[field] = parse(value)
             except DfsError as error:
-                raise ConfigError(f"the mount option {word!r} is wrong: {error.message}") from None
+                raise ConfigError(f"invalid mount option {word!r}: {error.message}") from None
         elif not has_value and name in _FLAGS:
             field, is_on = _FLAGS[name]
             found[field] = is_on
         else:
-            known = ", ".join([*_FLAGS, *(f"{key}=…" for key in _WITH_VALUE)])
-            raise ConfigError(f"the mount option {word!r} is unknown; known are {known}")
+            raise ConfigError(f"unknown mount option {word!r}; valid options: {', '.join(NAMES)}")
     options = replace(defaults, **found)
     if options.timeout_s < TIMEOUT_MIN_S or options.memory_size < MEMORY_SIZE_MIN:
         raise ConfigError(

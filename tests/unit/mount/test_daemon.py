@@ -16,7 +16,7 @@ import pytest
 
 from dfs.cli.mount import mount_helper
 from dfs.client import ClusterAccess
-from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, LocalFileError
+from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, LocalFileError, NotFound
 from dfs.local.ports import free_ports
 from dfs.mount import daemon, device
 from dfs.mount.device import Mount, detach, unmount
@@ -138,11 +138,46 @@ def test_a_user_hears_why_the_helper_unmounts_nothing(tmp_path: Path, monkeypatc
     ("source", "path"), [("dfs:/projects", "/projects"), ("dfs:/12:30", "/12:30"), ("/12:30", "/12:30"), ("dfs", "/")]
 )
 def test_the_helper_of_mount_takes_the_whole_path(monkeypatch: pytest.MonkeyPatch, source: str, path: str) -> None:
-    monkeypatch.setattr("sys.argv", ["mount.dfs", source, "folder", "-o", "rw"])
+    monkeypatch.setattr("sys.argv", ["mount.dfs", source, "folder", "-no", "rw", "-t", "dfs", "-owait"])
     monkeypatch.setattr("dfs.cli.main.main", sys.exit)
     with pytest.raises(SystemExit):
         mount_helper()
-    assert sys.argv[1:] == ["mount", "--path", path, "-o", "rw", "--", "folder"]
+    assert sys.argv[1:] == ["mount", "--source", source, "--path", path, "-o", "rw,wait", "--", "folder"]
+
+
+@pytest.fixture
+def failing_fusermount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Act as a user other than root whose fusermount3 prints its arguments and fails."""
+    helper = tmp_path / device.HELPER
+    helper.write_text('#!/bin/sh\necho "$@: Permission denied" >&2\nexit 1\n')
+    helper.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(device.os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(device, "DEVICE", Path(os.devnull))
+
+
+@pytest.mark.usefixtures("failing_fusermount")
+@pytest.mark.parametrize("has_profile", [False, True])
+def test_permission_error_mentions_apparmor_if_it_has_a_profile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_profile: bool
+) -> None:
+    monkeypatch.setattr(device, "APPARMOR", tmp_path / (device.HELPER if has_profile else "missing"))
+    with pytest.raises(LocalFileError, match="Permission denied") as caught:
+        device.mount(tmp_path, "memory:/")
+    assert ("AppArmor may" in str(caught.value)) is has_profile
+
+
+@pytest.mark.usefixtures("failing_fusermount")
+def test_fusermount_receives_the_flags_and_the_selinux_context(tmp_path: Path) -> None:
+    options = MountOptions(is_read_only=True, has_programs=False, follows_symlinks=False, selinux=("context=c",))
+    with pytest.raises(LocalFileError, match="default_permissions,context=c,nosuid,nodev,ro,noexec,nosymfollow "):
+        device.mount(tmp_path, "memory:/", options)
+
+
+def test_fake_mount_creates_no_mount_point(tmp_path: Path) -> None:
+    assert not daemon.check_folder(tmp_path / "new", is_fake=True).exists()
+    with pytest.raises(NotFound):
+        daemon.check_folder(tmp_path / "missing" / "new", is_fake=True)
 
 
 def cluster_that_does_not_run(tmp_path: Path) -> Path:

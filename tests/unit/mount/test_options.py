@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import errno
+import re
 
 import pytest
 
 from dfs import errors
+from dfs.cli.mount import OPTIONS
 from dfs.mount.error_numbers import error_number
-from dfs.mount.options import MountOptions, parse_options
+from dfs.mount.options import NAMES, MountOptions, parse_options
 
 
 def test_options_are_taken_from_the_list() -> None:
@@ -26,7 +28,34 @@ def test_what_the_user_option_of_fstab_implies_is_taken() -> None:
     assert parse_options(f"{implied},exec", MountOptions()) == MountOptions()
 
 
-@pytest.mark.parametrize("text", ["colour=red", "ro=yes", "timeout", "timeout=soon", "timeout=0.1s", "memory=1KiB"])
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("private", MountOptions(is_shared=False)),
+        ("no_allow_other", MountOptions(is_shared=False)),
+        ("async", MountOptions(is_async=True)),
+        ("close=async", MountOptions(is_async=True)),
+        ("close=async,sync", MountOptions()),
+        ("async,close=sync", MountOptions()),
+        ("ro,rw", MountOptions()),
+    ],
+)
+def test_deprecated_names_work_and_the_last_value_wins(text: str, expected: MountOptions) -> None:
+    assert parse_options(text, MountOptions()) == expected
+
+
+def test_a_quoted_selinux_context_may_contain_commas() -> None:
+    context = 'context="system_u:object_r:tmp_t:s0:c127,c456"'
+    assert parse_options(f"{context},ro", MountOptions()) == MountOptions(is_read_only=True, selinux=(context,))
+
+
+def test_help_lists_every_option() -> None:
+    assert set(NAMES) <= set(re.findall(r"\w+=?", OPTIONS))
+
+
+@pytest.mark.parametrize(
+    "text", ["colour=red", "ro=yes", "timeout", "timeout=soon", "timeout=0.1s", "close=1", "memory=1KiB"]
+)
 def test_what_is_wrong_is_refused(text: str) -> None:
     with pytest.raises(errors.ConfigError):
         parse_options(text, MountOptions())
