@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import io
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO, cast
@@ -23,13 +24,28 @@ from dfs.client.attributes import attributes_of, kept_time_us, set_local
 from dfs.client.local_files import FileRange, SourceFile, local_error, settle, take_over
 from dfs.errors import Conflict, DfsError, NotFound
 from dfs.net.parts import FileStatus
+from dfs.sync.lock import has_name
 from dfs.sync.plan import TIME_MS_MIN, Entry, part_name
+from dfs.sync.remote_tree import remote_entry
 
 Progress = Callable[[int], None]
 
 
-def local_checksum(path: Path) -> str:
-    """Return the CRC32C of a local file, as `DfsClient.checksum` gives it."""
+def has_same_content(client: DfsClient, remote: str, local: Path, length: int | None = None) -> bool:
+    """Compare a cluster file with a local file byte by byte, or only their first `length` bytes.
+
+    An equal CRC is no proof: all files of one size that end with their own CRC32C have the same CRC32C.
+    """
+    with contextlib.closing(FileRange(local, 0, sys.maxsize if length is None else length)) as raw:
+        file = io.BufferedReader(raw)
+        for piece in client.read(remote, length=length):
+            if file.read(len(piece)) != bytes(piece):
+                return False
+        return not file.read(1)
+
+
+def _local_checksum(path: Path) -> str:
+    """Return the CRC32C of a local file in the format of `DfsClient.checksum`."""
     file, crc = SourceFile(path), 0
     try:
         for piece in file.pieces(0, file.size):
@@ -61,7 +77,9 @@ def store_large(
     status: FileStatus | None = None
     with contextlib.suppress(NotFound):
         status = client.stat(waiting)
-    is_resumed = status is not None
+    if status is not None and (status.size > entry.size or not has_same_content(client, waiting, source, status.size)):
+        client.delete(waiting, skip_trash=True)
+        status = None
     while status is None or status.size < entry.size:
         _check_unchanged(source, entry)
         offset = 0 if status is None else status.size
@@ -71,9 +89,6 @@ def store_large(
             status = client.put(part, waiting, parents=True, attributes=attributes, progress=progress)
         else:  # another program that stores the same parts is noticed by the version
             status = client.write_at(waiting, offset, part, version=status.version, progress=progress)
-    if is_resumed and client.checksum(waiting).value != local_checksum(source):
-        client.delete(waiting, skip_trash=True)
-        return store_large(client, source, target, entry, progress, part_size)
     _check_unchanged(source, entry)
     with contextlib.suppress(NotFound):  # a file that is replaced keeps them, as with `put`
         for name in client.listxattr(target):
@@ -82,43 +97,45 @@ def store_large(
     return client.rename(waiting, target, overwrite=True)
 
 
-def fetch_large(client: DfsClient, path: str, target: Path, entry: Entry, progress: Progress) -> None:
-    """Fetch a file that was listed as `entry`; raise `Conflict` when it changed since then."""
-    waiting = target.with_name(part_name(target.name, entry))
+def download_part_name(name: str, status: FileStatus) -> str:
+    """Return the name of the partial file for one version of a cluster file."""
+    return part_name(name, remote_entry(status), f"{status.inode} {status.version}")
+
+
+def fetch_large(client: DfsClient, path: str, target: Path, progress: Progress) -> FileStatus:
+    """Download a file and return its status; raise `Conflict` if it is replaced meanwhile.
+
+    The name of the partial file ties it to one version of the source, so a resumed download never mixes two versions.
+    The checksum only detects local damage, such as blocks that a crash left unwritten.
+    """
+    status = client.stat(path)
+    waiting = target.with_name(download_part_name(target.name, status))
+    mode = status.mode & 0o666 | 0o600 if status.mode else 0o666  # the partial copy of a private file is private
     try:
-        with waiting.open("ab", buffering=0) as file:
+        with io.FileIO(waiting, "ab", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW, mode)) as file:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if not _is_named(file, waiting):  # who had locked it has just ended: it is the target, whole
+            if not has_name(file.fileno(), waiting):  # the previous lock holder completed the file and renamed it
                 raise BlockingIOError
-            offset = min(os.fstat(file.fileno()).st_size, entry.size)
+            offset = min(os.fstat(file.fileno()).st_size, status.size)
             end = cast(BinaryIO, SparseEnd(file))
-            status = client.get(path, end, offset=offset, length=entry.size - offset, progress=progress)
-            if (status.mtime_ms or TIME_MS_MIN) != entry.time_ms or status.size < entry.size:
+            read = client.get(path, end, offset=offset, length=status.size - offset, progress=progress)
+            if (read.inode, read.version) != (status.inode, status.version) or read.size < status.size:
                 waiting.unlink()
-                raise Conflict(f"{path!r} changed while it was fetched; the next sync fetches it")
-            is_right = not offset or client.checksum(path).value == local_checksum(waiting)
-            if is_right:
+                raise Conflict(f"{path!r} changed during the download; run the sync again")
+            if not offset or client.checksum(path).value == _local_checksum(waiting):
                 settle(waiting)
                 take_over(file.fileno(), target)
-                set_local(waiting, status)
+                set_local(waiting, read)
                 waiting.replace(target)
-            else:  # a crash of this machine may have left what was never written
-                waiting.unlink()
+                return status
+            waiting.unlink()
     except BlockingIOError:
-        raise Conflict(f"another program is fetching {path!r} to the same place") from None
+        raise Conflict(f"another process is downloading {path!r} to the same path") from None
     except DfsError:
         raise
     except OSError as error:
         raise local_error(error, "write", target) from None
-    if not is_right:
-        fetch_large(client, path, target, entry, progress)
-
-
-def _is_named(file: io.FileIO, path: Path) -> bool:
-    """Whether an open file has that name still."""
-    with contextlib.suppress(FileNotFoundError):
-        return os.path.samestat(os.fstat(file.fileno()), path.stat())
-    return False
+    return fetch_large(client, path, target, progress)
 
 
 def _check_unchanged(source: Path, entry: Entry) -> None:

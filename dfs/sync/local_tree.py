@@ -7,15 +7,19 @@ does not exist, and for a directory with more than files and directories in it, 
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
+import shutil
 import stat
-import sys
 from itertools import repeat
 from pathlib import Path
 from typing import Final
 
-from dfs.sync.plan import DIRECTORY_SIZE, OTHER, SPECIAL_SIZE, Entry, Facts, Rows, Type
+from dfs.client.attributes import kept_time_us
+from dfs.net.parts import NewAttributes
+from dfs.sync.attributes import Attributes
+from dfs.sync.plan import DIRECTORY_SIZE, SPECIAL_SIZE, Entry, Facts, Rows, special_entry
 
 PIECE: Final = 2048  # files whose facts are in the buffer at once
 
@@ -47,7 +51,7 @@ class LocalTree:
         folder = os.open(place, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             facts = self._facts(folder, os.listdir(place))  # noqa: PTH208 - likewise
-            return looked_at(folder) if facts is None else Rows(facts, encoding=sys.getfilesystemencoding())
+            return looked_at(folder) if facts is None else Rows(facts)
         finally:
             os.close(folder)
 
@@ -88,8 +92,75 @@ def looked_at(folder: int) -> Rows:
                     found[name] = DIRECTORY_SIZE, 0
                 else:
                     link = os.readlink(entry.name, dir_fd=folder) if entry.is_symlink() else ""
-                    special[name] = Entry(Type.LINK, link=link) if link else OTHER
+                    special[name] = special_entry(entry.stat(follow_symlinks=False).st_mode, link)
                     found[name] = SPECIAL_SIZE, 0
             except FileNotFoundError:
                 continue  # it has just gone
-    return Rows(found, special, encoding=sys.getfilesystemencoding())
+    return Rows(found, special)
+
+
+def local_attributes(status: os.stat_result) -> Attributes:
+    return Attributes(status.st_mode, status.st_uid, status.st_gid, kept_time_us(status.st_mtime_ns))
+
+
+def list_local_attributes(directory: Path) -> dict[str, Attributes]:
+    """Return the attributes of the entries of a directory, without following symbolic links."""
+    found = {}
+    with os.scandir(directory) as entries:
+        for entry in entries:
+            with contextlib.suppress(FileNotFoundError):  # removed concurrently
+                found[entry.name] = local_attributes(entry.stat(follow_symlinks=False))
+    return found
+
+
+def set_local_attributes(path: Path, changes: NewAttributes) -> None:
+    """Apply the changes to a local entry, never through a symbolic link."""
+    if changes.mtime_us is not None:
+        os.utime(path, ns=(path.lstat().st_atime_ns, changes.mtime_us * 1000), follow_symlinks=False)
+    if changes.uid is not None or changes.gid is not None:  # before chmod, because chown clears the set-id bits
+        uid, gid = (-1 if number is None else number for number in (changes.uid, changes.gid))
+        os.chown(path, uid, gid, follow_symlinks=False)
+    if changes.mode is not None and not path.is_symlink():
+        path.chmod(changes.mode)
+
+
+class WritableDirectories:
+    """Make the user's own read-only directories writable for the duration of a `with` block. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._modes: dict[Path, int] = {}
+        self._last: Path | None = None
+
+    def __enter__(self) -> WritableDirectories:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.restore()
+
+    def restore(self) -> None:
+        """Restore the original modes."""
+        self._last = None
+        while self._modes:
+            directory, mode = self._modes.popitem()
+            with contextlib.suppress(OSError):  # the directory was removed
+                directory.chmod(mode)
+
+    def add(self, directory: Path) -> None:
+        """Make a directory writable if it is not. On failure, the write that follows reports the error."""
+        if directory == self._last:
+            return
+        self._last = directory
+        with contextlib.suppress(OSError):
+            status = directory.stat()
+            if not status.st_mode & stat.S_IWUSR and status.st_uid == os.geteuid() != 0:
+                directory.chmod(stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
+                self._modes[directory] = stat.S_IMODE(status.st_mode)
+
+    def remove_tree(self, root: Path) -> None:
+        """Remove a directory tree that may contain read-only directories."""
+        for directory, _, _ in os.walk(root):
+            self.add(Path(directory))
+        shutil.rmtree(root)
+        # A new entry may take one of these names and must not get the old mode.
+        self._modes = {path: mode for path, mode in self._modes.items() if not path.is_relative_to(root)}
+        self._last = None

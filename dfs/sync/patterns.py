@@ -1,41 +1,87 @@
-"""Which paths of a tree take part in a transfer: the --include and --exclude of rsync.
+"""Include and exclude rules with the syntax of rsync.
 
-Of all rules, in their order, the first one that matches a path decides; what none matches takes part. What is left out
-is left out with all that is in it.
+The first rule that matches a path decides; a path that matches no rule is included. Excluding a directory excludes
+everything in it.
 """
 
 from __future__ import annotations
 
+import codecs
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from dfs.errors import InvalidArgument
 
-_TOKEN: Final = re.compile(r"\*\*|\*|\?|\[[!^]?\]?[^]]*\]|.", re.DOTALL)
+_NAMED_CLASS: Final = r"\[:(?P<name>[^]]*):\]"
+_CLASS_CHARACTER: Final = r"\\.|[^\\]"
+_CLASS_MEMBER: Final = re.compile(
+    rf"{_NAMED_CLASS}|(?P<first>{_CLASS_CHARACTER})(?:-(?!\])(?P<last>{_CLASS_CHARACTER}))?", re.DOTALL
+)
+_NAMED_CLASSES: Final = {
+    "alnum": "0-9A-Za-z",
+    "alpha": "A-Za-z",
+    "blank": r" \t",
+    "cntrl": r"\x00-\x1f\x7f",
+    "digit": "0-9",
+    "graph": "!-~",
+    "lower": "a-z",
+    "print": " -~",
+    "punct": r"!-/:-@\[-`{-~",
+    "space": r" \t-\r",
+    "upper": "A-Z",
+    "xdigit": "0-9A-Fa-f",
+}
+_LEXEME: Final = re.compile(r"\*+|\\.|.", re.DOTALL)
+_BYTE_ORDER_MARKS: Final = (  # UTF-32 first: its little-endian mark starts with that of UTF-16
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
 
 
 class Rule(NamedTuple):
-    """One option as typed: a pattern, and whether what it matches takes part."""
+    """The argument of one --include or --exclude option.
+
+    The prefixes `+ ` and `- ` override `is_included`, and `!` clears all earlier rules.
+    """
 
     pattern: str
     is_included: bool
 
 
+class _Matcher(NamedTuple):
+    expression: re.Pattern[str]
+    is_included: bool
+    is_directory_only: bool
+    prefix: str  # put before the path, so that a leading `**/` also matches at the root
+    directory_suffix: str  # put after the path of a directory, so that `dir/***` also matches `dir`
+
+
 class Rules:
-    """The rules of one transfer; without any, everything takes part."""
+    """The ordered rules of one transfer."""
 
     def __init__(self, rules: Iterable[Rule] = ()) -> None:
-        """Raise `InvalidArgument` for a pattern that could match nothing."""
-        self._rules = [(*_compiled(rule.pattern), rule.is_included) for rule in rules]
+        """Raise `InvalidArgument` for an invalid pattern."""
+        self._matchers: list[_Matcher] = []
+        for pattern, is_included in rules:
+            if pattern == "!":
+                self._matchers.clear()
+            elif pattern.startswith(("+ ", "- ")):
+                self._matchers.append(_compile(pattern[2:], is_included=pattern[0] == "+"))
+            elif pattern:
+                self._matchers.append(_compile(pattern, is_included=is_included))
 
     def __bool__(self) -> bool:
-        return bool(self._rules)
+        return bool(self._matchers)
 
     def leaves_out(self, path: str, *, is_directory: bool) -> bool:
-        """Whether a path relative to the tree takes no part; what is above it is judged before."""
-        for matches, of_directories, is_included in self._rules:
-            if (is_directory or not of_directories) and matches.fullmatch(path):
+        """Return whether a path, relative to the transfer root, is excluded. The caller checks its ancestors."""
+        for expression, is_included, is_directory_only, prefix, directory_suffix in self._matchers:
+            if is_directory_only and not is_directory:
+                continue
+            if expression.fullmatch(f"{prefix}{path}{directory_suffix if is_directory else ''}"):
                 return not is_included
         return False
 
@@ -43,29 +89,90 @@ class Rules:
 EVERYTHING: Final = Rules()
 
 
-def _compiled(pattern: str) -> tuple[re.Pattern[str], bool]:
-    """Return what a relative path must match, and whether only directories do."""
-    inner = pattern.removeprefix("**/").strip("/")  # any directory, or none: that is so without it, too
-    if not inner:
-        raise InvalidArgument(f"the pattern {pattern!r} matches nothing; write '*.tmp', 'cache/' or '/top/*.log'")
-    content = ""
-    if inner.endswith("/***"):  # a directory and all it holds
-        inner, content = inner.removesuffix("/***"), "(?:/.*)?"
-    start = "" if pattern.startswith("/") else "(?:.*/)?"
-    text = "".join(map(_translated, _TOKEN.findall(inner)))
-    return re.compile(f"{start}{text}{content}", re.DOTALL), pattern.endswith("/")
+def read_patterns(content: bytes) -> list[tuple[int, str]]:
+    """Return the line number and text of each pattern in a pattern file, without blank lines and comments.
 
-
-def _translated(token: str) -> str:
-    """Return the regular expression of a wildcard or a character."""
-    wildcard = {"**": ".*", "*": "[^/]*", "?": "[^/]"}.get(token)
-    if wildcard is not None or len(token) == 1:
-        return wildcard or re.escape(token)
-    is_negative = token[1] in "!^"
-    members = token[1 + is_negative : -1].replace("\\", "\\\\").replace("[", "\\[").replace("]", "\\]")
-    found = f"(?!/)[{'^' * is_negative}{members}]"
+    Accept UTF-8, UTF-16 and UTF-32 with any line ending. Raise `InvalidArgument` for other content: a pattern decoded
+    with the wrong encoding would not match, and --delete would remove the files that it is meant to protect.
+    """
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if content.startswith(mark)), "utf-8")
+    if encoding == "utf-8" and b"\0" in content:  # UTF-16 without a byte order mark has NULs in its line endings
+        encoding = "utf-16-be" if content[::2].count(0) > content[1::2].count(0) else "utf-16-le"
+        if "\n".encode(encoding) not in content and not _is_ascii_in(content, encoding):
+            raise InvalidArgument("the file contains NUL bytes; expected text with one pattern per line")
     try:
-        re.compile(found)
-    except re.error:  # as [z-a]: no set of characters, so these very ones are meant
-        return re.escape(token)
-    return found
+        text = content.decode(encoding, "surrogateescape" if encoding == "utf-8" else "strict")
+    except UnicodeDecodeError:
+        raise InvalidArgument(f"the file is not valid {encoding.upper()}; save it as UTF-8") from None
+    patterns = []
+    for number, raw in enumerate(re.split(r"\r\n|\r|\n", text.removesuffix("\x1a")), 1):
+        line = raw.lstrip("\ufeff")  # concatenated files have a byte order mark in the middle
+        if not line.strip() or line.startswith(("#", ";")):
+            continue
+        if re.search("[\0\udc80-\udcff]", line):
+            raise InvalidArgument(f"line {number} is not UTF-8 text; save the file as UTF-8")
+        patterns.append((number, line))
+    return patterns
+
+
+def _is_ascii_in(content: bytes, encoding: str) -> bool:
+    return content.decode(encoding, "replace").isascii()
+
+
+def _compile(pattern: str, *, is_included: bool) -> _Matcher:
+    body = pattern.strip("/")
+    if not body:
+        raise InvalidArgument(f"the pattern {pattern!r} matches nothing; examples: '*.tmp', 'cache/', '/top/*.log'")
+    is_anchored = pattern.startswith("/")
+    # A backslash is an escape character only in a pattern that has a wildcard.
+    expression = _translate(body) if re.search(r"[*?[]", body) else re.escape(body)
+    matches_at_root = not is_anchored and body.startswith("**")
+    if not is_anchored and not matches_at_root:
+        expression = f"(?:.*/)?{expression}"
+    return _Matcher(
+        re.compile(expression, re.DOTALL),
+        is_included,
+        is_directory_only=pattern.endswith("/"),
+        prefix="/" if matches_at_root else "",
+        directory_suffix="/" if body.endswith("***") else "",
+    )
+
+
+def _translate(pattern: str) -> str:
+    """Return the regular expression for a wildcard pattern."""
+    parts, position = [], 0
+    while match := _LEXEME.match(pattern, position):
+        lexeme, position = match[0], match.end()
+        if lexeme == "[" and (found := _translate_class(pattern, position)):
+            part, position = found
+        elif lexeme.startswith("**"):
+            part = ".*"
+        else:
+            part = {"*": "[^/]*", "?": "[^/]"}.get(lexeme) or re.escape(lexeme[-1])
+        parts.append(part)
+    return "".join(parts)
+
+
+def _translate_class(pattern: str, position: int) -> tuple[str, int] | None:
+    """Return the regular expression for the character class whose members start at `position`, and its end.
+
+    Return None if the class is not closed.
+    """
+    is_negated = pattern.startswith(("!", "^"), position)
+    position += is_negated
+    members: list[str] = []
+    while match := _CLASS_MEMBER.match(pattern, position):
+        if members and pattern[position] == "]":
+            return f"(?!/)[{'^' * is_negated}{''.join(members)}]", position + 1
+        position = match.end()
+        if match["first"] is not None:
+            first = match["first"][-1]
+            last = max(first, (match["last"] or first)[-1])  # a reversed range matches only its first character
+            members.append(f"\\U{ord(first):08x}-\\U{ord(last):08x}")
+        elif match["name"] in _NAMED_CLASSES:
+            members.append(_NAMED_CLASSES[match["name"]])
+        else:
+            raise InvalidArgument(
+                f"unknown character class {match[0]} in the pattern {pattern!r}; use one of {', '.join(_NAMED_CLASSES)}"
+            )
+    return None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
 from enum import Enum
 from functools import cached_property
@@ -23,7 +24,9 @@ class Type(Enum):
     FILE = "file"
     DIRECTORY = "directory"
     LINK = "symbolic link"
-    OTHER = "special file"
+    PIPE = "named pipe"
+    SOCKET = "socket"
+    OTHER = "device"
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):  # a quarter of the time that a named tuple takes to make
@@ -56,7 +59,7 @@ class Rows(Mapping[str, Entry]):
     """A listing that can be compared with another one without an object for each file.
 
     In the place of a size stands what else there may be; `special` tells more about that. `undated`: the places of
-    files whose time is not that of their content. `encoding`: of the names.
+    files whose time is not that of their content.
     """
 
     def __init__(
@@ -64,11 +67,9 @@ class Rows(Mapping[str, Entry]):
         facts: Facts,
         special: Mapping[bytes, Entry] = NOTHING_SPECIAL,
         undated: Collection[int] = (),
-        encoding: str = "utf-8",
     ) -> None:
         self.facts = facts
         self.special = special
-        self.encoding = encoding
         self._undated = undated
 
     @cached_property
@@ -85,7 +86,7 @@ class Rows(Mapping[str, Entry]):
         return self.entries[name]
 
     def __iter__(self) -> Iterator[str]:
-        return (name.decode(self.encoding, "surrogateescape") for name in self.facts)
+        return (name.decode("utf-8", "surrogateescape") for name in self.facts)
 
     def __len__(self) -> int:
         return len(self.facts)
@@ -93,65 +94,87 @@ class Rows(Mapping[str, Entry]):
 
 def directories_of_both(source: Listing, target: Listing) -> list[str] | None:
     """Return the directories in two listings when nothing is to be done but in those; None: who knows."""
-    if isinstance(source, Rows) and isinstance(target, Rows) and source.encoding == target.encoding:
+    if isinstance(source, Rows) and isinstance(target, Rows):
         if source.facts == target.facts and source.special == target.special:
             names = [name for name, facts in source.facts.items() if facts[0] == DIRECTORY_SIZE]
-            return [name.decode(source.encoding, "surrogateescape") for name in sorted(names)]
+            return [name.decode("utf-8", "surrogateescape") for name in sorted(names)]
     elif source == target:
         return sorted(name for name, entry in source.items() if entry.type is Type.DIRECTORY)
     return None
+
+
+def special_entry(mode: int, link: str = "") -> Entry:
+    """Return the entry for something that is neither a regular file nor a directory."""
+    types = {stat.S_IFLNK: Type.LINK, stat.S_IFIFO: Type.PIPE, stat.S_IFSOCK: Type.SOCKET}
+    return Entry(types.get(stat.S_IFMT(mode), Type.OTHER), link=link)
 
 
 def _by_name(listing: Listing) -> Listing:
     return listing.entries if isinstance(listing, Rows) else listing
 
 
-PART_SIZE: Final = 256 * 1024 * 1024  # bytes; of a larger file an interrupted sync loses no more than these
+PART_SIZE: Final = 256 * 1024 * 1024  # bytes; an interrupted upload of a larger file loses at most this much progress
+LOST_AND_FOUND: Final = "lost+found"  # exists on an otherwise empty disk
 
-_PART_NAME: Final = re.compile(r"\..{1,50}\.[0-9a-f]{12}\.dfs-part", re.DOTALL)
+_PART_NAME: Final = re.compile(r"(\..{1,50}\.[0-9a-f]{12})(?:-[0-9a-f]{12})?\.dfs-part", re.DOTALL)
 
 
 class Act(Enum):
-    """What is to be done with a path; the value is what people read."""
+    """The action for one path. The value is the label that --verbose prints."""
 
-    MAKE = "make"  # a directory
+    MAKE = "make"  # create a directory
     ADD = "new"
     REPLACE = "changed"
-    COMPARE = "compare"  # two files of the same size, by their content
-    REMOVE = "delete"  # with all that is in it
-    CLASH = "clash"  # a directory on one side only, and nothing may be removed
-    SKIP = "skip"  # a pipe, a socket, a device
-    FORGET = "forget"  # the part of a file that an interrupted sync left, and that is of no use any more
-    ENTER = "enter"  # a directory that both have
+    COMPARE = "compare"  # compare the content of two files of the same size
+    REMOVE = "delete"  # recursively
+    CLASH = "clash"  # the target has an entry of this name that must not be replaced
+    SKIP = "skip"  # a special file in the source that is not transferred
+    KEEP = "keep"  # a protected entry in the target that --delete does not remove
+    FORGET = "forget"  # remove an expired partial file
+    ENTER = "enter"  # descend into a directory that exists on both sides
 
 
 class Step(NamedTuple):
-    """`entry` is what the source has, `old` what is to go first, or alone."""
+    """One action. `entry` describes the source; `old` is the target entry to remove first."""
 
     act: Act
     path: str
     entry: Entry = OTHER
     old: Entry | None = None
-    is_empty: bool = False  # a directory without any step below it
-    has_time: bool = True  # a file to compare that has the same time on both sides
+    is_empty: bool = False  # MAKE: there is no step below this directory
+    has_time: bool = True  # COMPARE: both files have the same modification time
+    reason: str = ""  # CLASH and KEEP: the explanation for the user
 
 
 class Wanted(NamedTuple):
-    """How a target shall come to be like its source."""
+    """The options that determine the plan."""
 
-    deletes: bool = False  # what the source does not have
-    by_content: bool = False  # files of the same size are compared, whatever their times
+    deletes: bool = False  # remove entries that are missing from the source
+    by_content: bool = False  # compare files of the same size, whatever their times
     rules: Rules = EVERYTHING
-    is_final: bool = False  # what is deleted cannot be brought back
-    is_sure: bool = False  # also a source that looks wrong is followed
-    part_size: int = PART_SIZE  # larger files go part by part
-    parts_since_ms: int = 0  # parts of files that are not sent and are older have been given up; others may be growing
+    is_final: bool = False  # the target is local and has no trash
+    is_sure: bool = False  # skip the checks against emptying the target by mistake
+    specials: bool = False  # transfer named pipes and sockets
+    part_size: int = PART_SIZE  # larger files are transferred in resumable parts
+    parts_since_ms: int = 0  # unused partial files older than this have expired; newer ones may belong to another sync
+
+    def transfers(self, kind: Type) -> bool:
+        """Return whether entries of this type are copied. The cluster cannot store device numbers."""
+        return kind is not Type.OTHER and (self.specials or kind not in (Type.PIPE, Type.SOCKET))
 
 
-def part_name(name: str, entry: Entry) -> str:
-    """Return the name under which the first parts of a large file wait beside it for the others."""
-    mark = hashlib.sha256(f"{entry.size} {entry.time_ms} {name}".encode(errors="surrogateescape")).hexdigest()[:12]
-    return f".{name[:50]}.{mark}.dfs-part"
+Lister = Callable[[str], Listing | None]
+Protection = Callable[[str, Type], str]  # returns why a target entry must not be removed or replaced, or ""
+
+
+def part_name(name: str, entry: Entry, version: str = "") -> str:
+    """Return the name of the partial file for a large file. `version` identifies the content of a cluster file."""
+    suffix = f"-{_digest(version)}" if version else ""
+    return f".{name[:50]}.{_digest(f'{entry.size} {entry.time_ms} {name}')}{suffix}.dfs-part"
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:12]
 
 
 def is_part(name: str) -> bool:
@@ -159,72 +182,117 @@ def is_part(name: str) -> bool:
 
 
 def is_unchanged(source: Entry, target: Entry) -> bool:
-    """Whether a file need not be sent again."""
+    """Return whether two entries of the same type have the same size, time and link target."""
     return (source.size, source.link, source.time_ms) == (target.size, target.link, target.time_ms)
 
 
+def child_path(directory: str, name: str) -> str:
+    """Join a name to a path that is relative to the transfer root."""
+    return f"{directory}/{name}" if directory else name
+
+
 def plan_directory(source: Listing, target: Listing, wanted: Wanted) -> list[Step]:
-    """Return the steps for two directories, by name; those into directories that both have, too."""
+    """Return the steps for one pair of directories, sorted by name."""
     unchanged = None if wanted.by_content else directories_of_both(source, target)
-    if unchanged is not None:  # most directories, most of the time
+    if unchanged is not None:  # fast path: most directories have not changed
         return [Step(Act.ENTER, name, DIRECTORY) for name in unchanged]
     source, target = _by_name(source), _by_name(target)
-    steps = []
-    parts = set(filter(is_part, target))
-    if parts:
-        parts -= {part_name(name, entry) for name, entry in source.items() if entry.size > wanted.part_size}
+    steps = _expired_parts(source, target, wanted)
+    source, target = _without_parts(source), _without_parts(target)
     for name in sorted(source.keys() | target.keys()):
         entry, there = source.get(name), target.get(name)
-        if is_part(name):
-            is_left = name in parts and there is not None and there.time_ms < wanted.parts_since_ms
-            step = Step(Act.FORGET, name, old=there) if is_left else None
-        elif entry is not None:
+        if entry is not None:
             step = _step(name, entry, there, wanted)
         else:
             step = Step(Act.REMOVE, name, old=there) if wanted.deletes else None
         if step is not None:
             steps.append(step)
-    if wanted.is_final:  # a local disk may take the `a` that goes for the `A` that comes
+    if wanted.is_final:  # on a case-insensitive disk, `a` must be removed before `A` is created
         steps.sort(key=lambda step: step.act is not Act.REMOVE)
     return steps
 
 
+def _without_parts(listing: Listing) -> Listing:
+    parts = {name for name in filter(is_part, listing) if listing[name].type is Type.FILE}
+    return {name: entry for name, entry in listing.items() if name not in parts} if parts else listing
+
+
+def _expired_parts(source: Listing, target: Listing, wanted: Wanted) -> list[Step]:
+    """Return the steps that remove old partial files which this sync cannot resume."""
+    old = [
+        name
+        for name in sorted(filter(is_part, target))
+        if target[name].type is Type.FILE and target[name].time_ms < wanted.parts_since_ms
+    ]
+    if not old:
+        return []
+    resumable = {
+        part_name(name, entry)
+        for name, entry in source.items()
+        if entry.size > wanted.part_size and (wanted.by_content or not is_unchanged(entry, target.get(name, OTHER)))
+    }
+    return [
+        Step(Act.FORGET, name, old=target[name])
+        for name in old
+        if _PART_NAME.sub(r"\1.dfs-part", name) not in resumable
+    ]
+
+
 def _step(name: str, entry: Entry, there: Entry | None, wanted: Wanted) -> Step | None:
-    """Return what the source's entry asks for, None if nothing."""
-    if entry.type is Type.OTHER:
+    """Return the step for a source entry, or None if the target is up to date."""
+    if not wanted.transfers(entry.type):
         return Step(Act.SKIP, name, entry)
     if there is None or there.type is not entry.type:
-        if there is not None and not wanted.deletes and not {entry.type, there.type} <= {Type.FILE, Type.LINK}:
-            return Step(Act.CLASH, name, entry)
+        if there is not None and not wanted.deletes:
+            types = f"it is a {entry.type.value} in the source but a {there.type.value} in the target"
+            if not wanted.transfers(there.type):
+                return Step(Act.CLASH, name, entry, reason=types)
+            if Type.DIRECTORY in (entry.type, there.type):
+                return Step(Act.CLASH, name, entry, reason=f"{types}; use --delete to replace it")
         return Step(Act.MAKE if entry.type is Type.DIRECTORY else Act.ADD, name, entry, old=there)
     if entry.type is Type.DIRECTORY:
         return Step(Act.ENTER, name, entry)
     has_time = entry.time_ms == there.time_ms
-    is_compared = wanted.by_content or not (has_time or there.is_dated)  # the time of its storing tells nothing
+    is_compared = wanted.by_content or not (has_time or there.is_dated)  # an upload time says nothing about content
     if is_compared and entry.type is Type.FILE and entry.size == there.size:
         return Step(Act.COMPARE, name, entry, has_time=has_time)
     return None if is_unchanged(entry, there) else Step(Act.REPLACE, name, entry)
 
 
 def plan_tree(
-    list_source: Callable[[str], Listing | None], list_target: Callable[[str], Listing | None], wanted: Wanted
+    list_source: Lister,
+    list_target: Lister,
+    wanted: Wanted,
+    protection: Protection | None = None,
+    check_roots: Callable[[Listing, Listing], None] | None = None,
 ) -> Iterator[Step]:
-    """Yield the steps for two trees, with relative paths: by name, each directory before its content.
+    """Yield the steps for two trees, sorted by name, each directory before its contents.
 
-    The listings are asked for by relative path ("": the root). None is one that cannot be read: nothing below it is
-    touched. Memory holds one directory per level.
+    Paths are relative; "" is the root. A lister returns None for an unreadable directory, and nothing below it is
+    changed. `check_roots` receives the filtered root listings before the first step and may raise. Memory use is one
+    directory per level.
     """
+    guard = _Guard(list_target, wanted.rules, protection)
 
     def steps_in(directory: str, *, is_new: bool) -> list[Step]:
         source = list_source(directory)
         target = NOTHING if is_new or source is None else list_target(directory)
         if source is None or target is None:
             return []
+        blocked = []
         if wanted.rules:
-            source, target = (_taking_part(directory, listing, wanted.rules) for listing in (source, target))
+            existing = target
+            source, target = (_included(directory, listing, wanted.rules) for listing in (source, target))
+            # A directory-only rule can exclude a name on one side and include it on the other.
+            names = sorted(name for name in source if name in existing and name not in target)
+            blocked = [_excluded_in_target(name, source[name], existing[name], wanted) for name in names]
+            source = {name: entry for name, entry in source.items() if name in target or name not in existing}
         if not directory:
-            _check_deletion(source, target, wanted)
-        return plan_directory(source, target, wanted)
+            present = {**source, **{step.path: step.entry for step in blocked}} if blocked else source
+            _check_deletion(present, target, wanted)
+            if check_roots is not None:
+                check_roots(present, target)
+        return blocked + plan_directory(source, target, wanted)
 
     stack = [("", iter(steps_in("", is_new=False)))]
     while stack:
@@ -233,62 +301,88 @@ def plan_tree(
         if step is None:
             stack.pop()
             continue
-        path = _below(directory, step.path)
-        step = step._replace(path=path)
-        if wanted.rules and step.old is not None and step.old.type is Type.DIRECTORY:
-            gone, is_all = _removable(path, list_target, wanted.rules)
-            if not is_all:
-                yield from gone
-                if step.act is not Act.REMOVE:
-                    yield Step(Act.CLASH, path, step.entry)
-                continue
+        step = step._replace(path=child_path(directory, step.path))
+        substitutes = guard.substitutes(step)
+        if substitutes is not None:
+            yield from substitutes
+            continue
         if step.act in (Act.MAKE, Act.ENTER):
-            below = steps_in(path, is_new=step.act is Act.MAKE)
-            stack.append((path, iter(below)))
+            below = steps_in(step.path, is_new=step.act is Act.MAKE)
+            stack.append((step.path, iter(below)))
             step = step._replace(is_empty=not below)
         if step.act is not Act.ENTER:
             yield step
 
 
+def _excluded_in_target(name: str, entry: Entry, there: Entry, wanted: Wanted) -> Step:
+    if not wanted.transfers(entry.type):
+        return Step(Act.SKIP, name, entry)
+    return Step(Act.CLASH, name, entry, reason=f"the {there.type.value} in the target is excluded")
+
+
 def _check_deletion(source: Listing, target: Listing, wanted: Wanted) -> None:
-    """Refuse what is a slip more often than a wish: an empty source (a disk that is not mounted), or for good another
-    tree than the one that is kept alike."""
+    """Refuse --delete with an empty source (perhaps an unmounted disk) or an unrelated local target."""
     if not wanted.deletes or wanted.is_sure or not target:
         return
     if not source:
         raise InvalidArgument(
-            "the source is empty, so --delete would remove all of the target; add --force if you mean it"
+            "the source is empty; --delete would remove everything in the target; add --force to allow this"
         )
     if wanted.is_final and source.keys().isdisjoint(target):
         raise InvalidArgument(
-            f"the target has nothing of the source, and --delete would remove all that it has ({min(target)!r}, …) for"
-            " good; add --force if you mean it"
+            "source and target share no names; --delete would permanently remove everything in the target"
+            f" ({min(target)!r}, …); add --force to allow this"
         )
 
 
-def _below(directory: str, name: str) -> str:
-    return f"{directory}/{name}" if directory else name
+def empties_target(source: Listing, target: Listing) -> bool:
+    """Return whether --delete would remove everything in the target, not counting lost+found."""
+    names = target.keys() - {LOST_AND_FOUND}
+    return bool(names) and names.isdisjoint(source)
 
 
-def _taking_part(directory: str, listing: Listing, rules: Rules) -> Listing:
+def _included(directory: str, listing: Listing, rules: Rules) -> Listing:
     return {
         name: entry
         for name, entry in listing.items()
-        if not rules.leaves_out(_below(directory, name), is_directory=entry.type is Type.DIRECTORY)
+        if not rules.leaves_out(child_path(directory, name), is_directory=entry.type is Type.DIRECTORY)
     }
 
 
-def _removable(directory: str, list_target: Callable[[str], Listing | None], rules: Rules) -> tuple[list[Step], bool]:
-    """Return the steps that remove a directory but for what takes no part, and whether that is all of it."""
-    found: list[Step] = []
-    listing = list_target(directory)
-    is_all = listing is not None
-    for name, entry in sorted((listing or NOTHING).items()):
-        path, is_directory = _below(directory, name), entry.type is Type.DIRECTORY
-        if rules.leaves_out(path, is_directory=is_directory):
-            is_all = False
-            continue
-        steps, is_whole = _removable(path, list_target, rules) if is_directory else ([], True)
-        found += [Step(Act.REMOVE, path, old=entry)] if is_whole else steps
-        is_all &= is_whole
-    return found, is_all
+class _Guard(NamedTuple):
+    """The check that every destructive step passes: excluded and protected target entries stay, at any depth."""
+
+    list_target: Lister
+    rules: Rules
+    protection: Protection | None
+
+    def substitutes(self, step: Step) -> list[Step] | None:
+        """Return the steps to run instead of `step`, or None if it is safe."""
+        existing = step.entry if step.act in (Act.REPLACE, Act.COMPARE) else step.old
+        if existing is None or step.act is Act.FORGET or (not self.rules and self.protection is None):
+            return None
+        steps = self._partial_removal(step.path, existing)
+        if steps is None or step.act is Act.REMOVE:
+            return steps
+        if len(steps) == 1 and steps[0].path == step.path:
+            return [Step(Act.CLASH, step.path, step.entry, reason=steps[0].reason)]
+        reason = "the directory in the target contains excluded or protected entries"
+        return [*steps, Step(Act.CLASH, step.path, step.entry, reason=reason)]
+
+    def _partial_removal(self, path: str, entry: Entry) -> list[Step] | None:
+        """Return the steps that remove as much of an entry as is allowed, or None if all of it may be removed."""
+        if self.protection is not None and (reason := self.protection(path, entry.type)):
+            return [Step(Act.KEEP, path, reason=reason)]
+        if entry.type is not Type.DIRECTORY:
+            return None
+        listing = self.list_target(path)
+        if listing is None:
+            return []
+        included = _included(path, listing, self.rules)
+        steps: list[Step] = []
+        is_removable = len(included) == len(listing)
+        for name, child in sorted(included.items()):
+            below = self._partial_removal(child_path(path, name), child)
+            steps += [Step(Act.REMOVE, child_path(path, name), old=child)] if below is None else below
+            is_removable &= below is None
+        return None if is_removable else steps

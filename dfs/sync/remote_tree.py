@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import stat
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 
+from dfs import paths
+from dfs.client import DfsClient
 from dfs.client.parallel import begin
 from dfs.errors import NotADirectory, NotFound, Unsupported
-from dfs.net.messages import ListDirectoriesReply
-from dfs.net.parts import ListedDirectory
-from dfs.sync.plan import OTHER, SPECIAL_SIZE, Entry, Listing, Rows, Type
+from dfs.net.messages import LOCATE_FILES_MAX, ListDirectoriesReply
+from dfs.net.parts import FileStatus, Kind, ListedDirectory
+from dfs.sync.attributes import Attributes
+from dfs.sync.plan import DIRECTORY, SPECIAL_SIZE, TIME_MS_MIN, Entry, Listing, Rows, Type, special_entry
 
 
 class RemoteTree:
@@ -22,7 +27,7 @@ class RemoteTree:
     for a page, and for all when the masters are of an earlier release.
     """
 
-    def __init__(self, fetch: Callable[[str], ListDirectoriesReply], list_one: Callable[[str], Listing]) -> None:
+    def __init__(self, fetch: Callable[[str], ListDirectoriesReply], list_one: Callable[[str, bool], Listing]) -> None:
         self._fetch = fetch
         self._list_one = list_one
         self._page: dict[str, ListedDirectory] = {}
@@ -39,7 +44,9 @@ class RemoteTree:
         except (NotFound, NotADirectory, Unsupported):
             self._next = None
         found = self._page.pop(path, None)
-        return self._list_one(path) if found is None or found.is_long else rows_of(found)
+        if found is None or found.is_long or b"" in found.links:  # a page does not give the type of a special file
+            return self._list_one(path, found is not None and found.is_long)
+        return rows_of(found)
 
     def _turn_to(self, page: ListDirectoriesReply) -> None:
         self._page, self._next = {directory.path: directory for directory in page.directories}, None
@@ -62,9 +69,45 @@ def rows_of(directory: ListedDirectory) -> Rows:
     special: dict[bytes, Entry] = {}
     if directory.links:
         links = iter(directory.links)
-        special = {name: _special(next(links)) for name, (size, _) in facts.items() if size == SPECIAL_SIZE}
+        special = {
+            name: Entry(Type.LINK, link=os.fsdecode(next(links)))
+            for name, (size, _) in facts.items()
+            if size == SPECIAL_SIZE
+        }
     return Rows(facts, special, directory.undated)
 
 
-def _special(link: bytes) -> Entry:
-    return Entry(Type.LINK, link=os.fsdecode(link)) if link else OTHER
+def list_directory(client: DfsClient, directory: str, *, may_have_appends: bool) -> Listing:
+    """List one directory of the cluster.
+
+    A listing counts appended records a few seconds late. With `may_have_appends`, the sizes are exact.
+    """
+    statuses = {status.path: status for status in client.list(directory)}
+    names = [name for name, status in statuses.items() if stat.S_ISREG(status.mode)] if may_have_appends else []
+    position = 0
+    while batch := [paths.join(directory, name) for name in names[position : position + LOCATE_FILES_MAX]]:
+        page = client._locate_files(batch)
+        position += batch.index(page.files[-1].path) + 1 if page.has_more and page.files else len(batch)
+        for file in page.files:
+            name = paths.basename(file.path)
+            if file.is_partial or file.version != statuses[name].version:  # the tail is open, or was just sealed
+                with contextlib.suppress(NotFound):
+                    statuses[name] = client.stat(file.path)
+    return {name: remote_entry(status) for name, status in statuses.items()}
+
+
+def remote_entry(status: FileStatus) -> Entry:
+    """Return the listing entry for a status.
+
+    A file that still has its creation time and its first version was uploaded without its modification time.
+    """
+    if status.kind is Kind.DIRECTORY:
+        return DIRECTORY
+    if status.mode and not stat.S_ISREG(status.mode):
+        return special_entry(status.mode, os.fsdecode(status.link))
+    is_untouched = status.mode and status.mtime_us == status.ctime_us and status.version == status.inode
+    return Entry(Type.FILE, status.size, status.mtime_ms or TIME_MS_MIN, is_dated=not is_untouched)
+
+
+def remote_attributes(status: FileStatus) -> Attributes:
+    return Attributes(status.mode, status.uid, status.gid, status.mtime_us)

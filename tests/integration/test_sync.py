@@ -16,7 +16,7 @@ import pytest
 
 from dfs.cli.context import Cli
 from dfs.cli.transfer.runner import run_transfer
-from dfs.cli.transfer.sync import FEW, Direction, Fetching, Storing
+from dfs.cli.transfer.sync_directions import BULK_FILES_MIN, Direction, Download, RunOptions, Upload
 from dfs.client import DfsClient
 from dfs.errors import Conflict
 from dfs.sync.large_files import fetch_large, store_large, time_ms
@@ -70,10 +70,10 @@ def test_a_large_file_goes_on_in_both_directions(client: DfsClient, source: Path
 
     entry, target, got = Entry(Type.FILE, status.size, status.mtime_ms), tmp_path / "back", list[int]()
     with pytest.raises(KeyboardInterrupt):
-        fetch_large(client, "/d/big", target, entry, failing_after(PART, got))
+        fetch_large(client, "/d/big", target, failing_after(PART, got))
     assert not target.exists()
     got.clear()
-    fetch_large(client, "/d/big", target, entry, got.append)
+    fetch_large(client, "/d/big", target, got.append)
     assert sum(got) < len(DATA)
     assert target.read_bytes() == DATA
     assert entry_of(target) == entry
@@ -82,20 +82,20 @@ def test_a_large_file_goes_on_in_both_directions(client: DfsClient, source: Path
 def test_a_file_that_another_program_has_just_fetched_gets_no_byte_more(
     client: DfsClient, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    status = store_large(client, source, "/big", entry_of(source), lambda _: None, PART)
-    entry, target = Entry(Type.FILE, status.size, status.mtime_ms), tmp_path / "back"
+    store_large(client, source, "/big", entry_of(source), lambda _: None, PART)
+    target = tmp_path / "back"
     with pytest.raises(KeyboardInterrupt):
-        fetch_large(client, "/big", target, entry, failing_after(PART, []))
+        fetch_large(client, "/big", target, failing_after(PART, []))
     lock = fcntl.flock
 
     def lock_late(fd: int, operation: int) -> None:
         monkeypatch.setattr(fcntl, "flock", lock)
-        fetch_large(client, "/big", target, entry, lambda _: None)
+        fetch_large(client, "/big", target, lambda _: None)
         lock(fd, operation)
 
     monkeypatch.setattr(fcntl, "flock", lock_late)
-    with pytest.raises(Conflict, match="another program"):
-        fetch_large(client, "/big", target, entry, lambda _: None)
+    with pytest.raises(Conflict, match="another process"):
+        fetch_large(client, "/big", target, lambda _: None)
     assert target.read_bytes() == DATA
 
 
@@ -130,9 +130,9 @@ def test_a_file_that_changes_between_its_parts_is_not_stored(client: DfsClient, 
 
 def sync(kind: type[Direction], client: DfsClient, folder: Path, **wanted: Any) -> int:
     """Run one sync with `/t`; return how many files and links it sent."""
-    with run_transfer(Cli(client=client), None, in_parallel=True) as run:
-        direction = kind(run, folder, "/t", Wanted(**wanted), is_dry=False, is_told=False)
-        direction.start()
+    with run_transfer(Cli(client=client), None, in_parallel=False) as run:
+        direction = kind(run, folder, "/t", Wanted(**wanted), RunOptions())
+        direction.execute()
     assert not run.failures.count
     return run.tally.file_count
 
@@ -146,10 +146,10 @@ def test_links_and_times_go_both_ways(client: DfsClient, tmp_path: Path) -> None
     os.utime(here / "old", (-5, -5))  # before 1970: the cluster keeps that as 1970
     (here / "link").symlink_to("d/file")
     (here / "nowhere").symlink_to("/no/such/é")
-    assert sync(Storing, client, here) == 4
-    assert sync(Storing, client, here) == 0
-    assert sync(Fetching, client, back) == 4
-    assert sync(Fetching, client, back) == 0
+    assert sync(Upload, client, here) == 4
+    assert sync(Upload, client, here) == 0
+    assert sync(Download, client, back) == 4
+    assert sync(Download, client, back) == 0
     assert (back / "link").read_bytes() == b"text"
     assert (back / "link").stat().st_mode & 0o777 == 0o750
     assert (back / "nowhere").readlink() == Path("/no/such/é")
@@ -157,9 +157,9 @@ def test_links_and_times_go_both_ways(client: DfsClient, tmp_path: Path) -> None
     (here / "link").symlink_to("d")
     (here / "nowhere").unlink()
     (here / "nowhere").write_bytes(b"here")
-    assert sync(Storing, client, here) == 2
+    assert sync(Upload, client, here) == 2
     assert client.readlink("/t/link") == "d"
-    assert sync(Fetching, client, back) == 2
+    assert sync(Download, client, back) == 2
     assert (back / "nowhere").read_bytes() == b"here"
 
 
@@ -181,7 +181,7 @@ def test_a_file_gets_its_time_when_its_bytes_are_on_the_disk(
 
     monkeypatch.setattr(os, "fsync", synced)
     monkeypatch.setattr(os, "utime", timed)
-    assert sync(Fetching, client, tmp_path / "back", part_size=part_size) == 1
+    assert sync(Download, client, tmp_path / "back", part_size=part_size) == 1
     inode = (tmp_path / "back" / "file").stat().st_ino
     assert [what for what, which in story if which == inode] == ["on disk", "has its time"]
 
@@ -191,13 +191,13 @@ def test_a_file_that_was_put_without_its_time_is_not_sent_again(client: DfsClien
     file = tmp_path / "t" / "file"
     file.write_bytes(b"text")
     client.put(file, "/t/file", parents=True)
-    assert sync(Storing, client, tmp_path / "t") == 0
+    assert sync(Upload, client, tmp_path / "t") == 0
     os.utime(file, (time.time() + 60, time.time() + 60))
-    assert sync(Storing, client, tmp_path / "t") == 1, "it is newer"
+    assert sync(Upload, client, tmp_path / "t") == 1, "it is newer"
     os.utime(file, (5, 5))
-    assert sync(Storing, client, tmp_path / "t") == 1, "the time that is kept now is another one"
+    assert sync(Upload, client, tmp_path / "t") == 1, "the time that is kept now is another one"
     client.write_at("/t/file", 0, b"TEXT")
-    assert sync(Storing, client, tmp_path / "t") == 1, "somebody changed it there"
+    assert sync(Upload, client, tmp_path / "t") == 1, "somebody changed it there"
 
 
 def test_an_older_file_of_the_same_size_replaces_one_that_was_put_without_its_time(
@@ -209,7 +209,7 @@ def test_an_older_file_of_the_same_size_replaces_one_that_was_put_without_its_ti
     client.put(b"text", "/t/file", parents=True)
     file.write_bytes(b"TEXT")
     os.utime(file, (5, 5))
-    assert sync(Storing, client, tmp_path / "t") == 1
+    assert sync(Upload, client, tmp_path / "t") == 1
     assert client.read_file("/t/file")[1] == b"TEXT"
 
 
@@ -217,14 +217,14 @@ def test_a_large_file_that_grows_after_it_was_listed_arrives_whole(
     client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(DATA, "/t/big", parents=True)
-    send = Fetching.send
+    send = Download.send
 
-    def grown(direction: Fetching, path: str, size: int) -> None:
+    def grown(direction: Download, path: str, size: int) -> None:
         client.append(b"more", "/t/big")
         send(direction, path, size)
 
-    monkeypatch.setattr(Fetching, "send", grown)
-    assert sync(Fetching, client, tmp_path / "t", part_size=PART) == 1
+    monkeypatch.setattr(Download, "send", grown)
+    assert sync(Download, client, tmp_path / "t", part_size=PART) == 1
     assert (tmp_path / "t" / "big").read_bytes() == DATA + b"more"
 
 
@@ -234,14 +234,14 @@ def test_the_first_part_of_an_old_file_waits_for_the_others(client: DfsClient, s
     with pytest.raises(KeyboardInterrupt):
         store_large(client, source, "/t/big", entry_of(source), failing_after(PART, []), PART)
     (tmp_path / "other").mkdir()
-    assert sync(Storing, client, tmp_path / "other", parts_since_ms=int(time.time() * 1000) - 60_000) == 0
+    assert sync(Upload, client, tmp_path / "other", parts_since_ms=int(time.time() * 1000) - 60_000) == 0
     assert [entry.size for entry in client.list("/t")] == [PART]
 
 
 def test_nothing_is_written_through_a_link_that_cannot_be_removed(
     client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(*_: object) -> None:
+    def refuse(*_: object, **__: object) -> None:
         raise PermissionError(errno.EACCES, "no")
 
     client.put(b"new", "/t/folder/below/file", parents=True)
@@ -250,10 +250,10 @@ def test_nothing_is_written_through_a_link_that_cannot_be_removed(
     (tmp_path / "outside" / "below" / "file").write_bytes(b"the only copy")
     (tmp_path / "t").mkdir()
     (tmp_path / "t" / "folder").symlink_to(tmp_path / "outside")
-    monkeypatch.setattr(Fetching, "remove", refuse)
-    with run_transfer(Cli(client=client), None, in_parallel=True) as run:
-        direction = Fetching(run, tmp_path / "t", "/t", Wanted(deletes=True), is_dry=False, is_told=False)
-        direction.start()
+    monkeypatch.setattr(Download, "remove", refuse)
+    with run_transfer(Cli(client=client), None, in_parallel=False) as run:
+        direction = Download(run, tmp_path / "t", "/t", Wanted(deletes=True), RunOptions())
+        direction.execute()
     assert run.failures.count == 1
     assert (tmp_path / "outside" / "below" / "file").read_bytes() == b"the only copy"
     assert (tmp_path / "t" / "other").read_bytes() == b"new"
@@ -263,7 +263,7 @@ def test_a_link_is_stored_before_the_files_beside_it(client: DfsClient, tmp_path
     (tmp_path / "t" / "new" / "inner").mkdir(parents=True)
     (tmp_path / "t" / "new" / "inner" / "file").touch()
     (tmp_path / "t" / "new" / "inner" / "a link").symlink_to("file")
-    assert sync(Storing, client, tmp_path / "t") == 2
+    assert sync(Upload, client, tmp_path / "t") == 2
     assert client.readlink("/t/new/inner/a link") == "file"
 
 
@@ -272,9 +272,9 @@ def test_a_file_that_takes_the_place_of_a_link_meanwhile_is_not_lost(client: Dfs
     client.put(b"the only copy", "/t/name", parents=True)
     (tmp_path / "name").write_bytes(b"the only copy")
     with run_transfer(Cli(client=client), None, in_parallel=False) as run:
-        Storing(run, tmp_path, "/t", Wanted(), is_dry=False, is_told=False).link(step)
+        Upload(run, tmp_path, "/t", Wanted(), RunOptions()).link(step)
         with pytest.raises(FileExistsError):
-            Fetching(run, tmp_path, "/t", Wanted(), is_dry=False, is_told=False).link(step)
+            Download(run, tmp_path, "/t", Wanted(), RunOptions()).link(step)
     assert (tmp_path / "name").read_bytes() == b"the only copy"
     client.delete("/t/name")
     (first, _) = client.list_trash()
@@ -286,7 +286,7 @@ def test_large_files_arrive_as_sparse_as_they_are(client: DfsClient, tmp_path: P
     client.put(b"begin", "/t/sparse", parents=True)
     client.truncate("/t/sparse", 16 * CHUNK)
     client.append(io.BytesIO(b"end"), "/t/sparse")
-    assert sync(Fetching, client, tmp_path / "t", part_size=PART) == 1
+    assert sync(Download, client, tmp_path / "t", part_size=PART) == 1
     found = tmp_path / "t" / "sparse"
     assert found.read_bytes() == b"begin" + bytes(16 * CHUNK - 5) + b"end"
     assert found.stat().st_blocks * 512 < 4 * CHUNK
@@ -306,23 +306,23 @@ def test_a_disk_without_owners_and_modes_gets_each_file_once(
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(os, "chown", refuse)
     monkeypatch.setattr(os, "chmod", refuse)
-    assert sync(Fetching, client, tmp_path / "t", part_size=4) == 2
+    assert sync(Download, client, tmp_path / "t", part_size=4) == 2
     assert len(refused) == 4
     assert (tmp_path / "t" / "large").read_bytes() == b"more than a part"
-    assert sync(Fetching, client, tmp_path / "t", part_size=4) == 0
+    assert sync(Download, client, tmp_path / "t", part_size=4) == 0
 
 
 def test_many_small_files_go_in_bulk_with_mode_and_time(client: DfsClient, tmp_path: Path) -> None:
     here, back = tmp_path / "here", tmp_path / "back"
-    for number in range(FEW + 20):
+    for number in range(BULK_FILES_MIN + 20):
         path = here / f"{number % 7}" / f"{number}"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(b"x" * number)
         path.chmod(0o600 + number % 2 * 0o100)
-    assert sync(Storing, client, here) == FEW + 20
-    assert sync(Fetching, client, back) == FEW + 20
+    assert sync(Upload, client, here) == BULK_FILES_MIN + 20
+    assert sync(Download, client, back) == BULK_FILES_MIN + 20
     for path in here.glob("*/*"):
         copy = back / path.relative_to(here)
         assert (copy.read_bytes(), copy.stat().st_mode) == (path.read_bytes(), path.stat().st_mode)
         assert entry_of(copy) == entry_of(path)
-    assert sync(Storing, client, back) == 0
+    assert sync(Upload, client, back) == 0

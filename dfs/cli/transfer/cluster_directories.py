@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import accumulate, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -38,17 +37,20 @@ class _Without(Rules):
         return path in self._directories or self._others.leaves_out(path, is_directory=is_directory)
 
 
-def _own_mounts(cli: Cli, place: Path) -> list[tuple[Path, str]]:
-    """Return the folders above, at or below a place in which this cluster is mounted, each with its path there."""
+def _own_mounts(cli: Cli, place: Path, *, with_unresponsive: bool = False) -> list[tuple[Path, str]]:
+    """Return the mount point and cluster path of each mount of this cluster that is above, at or below `place`."""
     from dfs.mount.device import mounts
 
     own = []
     for mount in mounts():
         if place.is_relative_to(mount.folder) or mount.folder.is_relative_to(place):
             name, _, path = mount.source.partition(":")
-            with contextlib.suppress(DfsError, OSError):  # one that does not answer is met again by who copies it
-                if name == cli.access()[0].cluster and shows(cli.client, mount.folder, path):
-                    own.append((mount.folder, path))
+            try:
+                is_own = name == cli.access()[0].cluster and shows(cli.client, mount.folder, path)
+            except (DfsError, OSError):  # an upload reports the error when it reaches the mount point
+                is_own = with_unresponsive
+            if is_own:
+                own.append((mount.folder, path))
     return own
 
 
@@ -64,6 +66,33 @@ def shows(client: DfsClient, folder: Path, path: str) -> bool:
 def check_fetched(cli: Cli, remote: str, local: Path, rules: Rules) -> None:
     """Raise `LocalError` when a tree is to be fetched into itself, seen in a mounted folder."""
     _check_apart(_own_mounts(cli, Path(os.path.realpath(local))), local, remote, rules, is_storing=False)
+
+
+def download_rules(cli: Cli, remote: str, local: Path, rules: Rules) -> tuple[Rules, list[Path]]:
+    """Return `rules` extended to exclude the directories that an upload of `local` skips, and those directories.
+
+    Raise `LocalError` if `local` is in a node's data directory, or in the source as seen through a mount.
+    """
+    place = Path(os.path.realpath(local))
+    if enclosing := _node_directories(cli, place.is_relative_to, with_run_dir=False):
+        raise LocalError(f"{str(local)!r} is in the node data directory {str(enclosing[0])!r}; choose another target")
+    own = _own_mounts(cli, place, with_unresponsive=True)
+    _check_apart(own, local, remote, rules, is_storing=False)
+    skipped = [*_inside(place, (folder for folder, _ in own)), *_data_folders(cli, place)]
+    relative = frozenset(str(folder.relative_to(place)) for folder in skipped)
+    return _Without(rules, relative) if skipped else rules, skipped
+
+
+def source_in_target(cli: Cli, local: Path, remote: str, *, is_storing: bool) -> str | None:
+    """Return the path of the source relative to the target, if `local` is on a mount and the target contains it."""
+    place = Path(os.path.realpath(local))
+    for folder, path in _own_mounts(cli, place):
+        if place.is_relative_to(folder):
+            seen = paths.normalise(str(place.relative_to(folder)), path)
+            source, target = (seen, remote) if is_storing else (remote, seen)
+            if source != target and paths.is_below(source, target):
+                return source[len(target) :].strip("/")
+    return None
 
 
 def _check_apart(
@@ -82,8 +111,8 @@ def _check_apart(
                 raise LocalError(f"{str(local)!r} is {seen!r} of this cluster: {source!r} cannot be copied into itself")
 
 
-def _data_folders(cli: Cli, place: Path) -> list[Path]:
-    """Return the folders inside a place where daemons on this machine keep the data of this cluster."""
+def _node_directories(cli: Cli, matches: Callable[[Path], bool], *, with_run_dir: bool = True) -> list[Path]:
+    """Return the existing data directories of this machine's nodes for which `matches` is true."""
     try:
         config = cli.cluster_config()
     except DfsError:
@@ -92,11 +121,17 @@ def _data_folders(cli: Cli, place: Path) -> list[Path]:
     nodes += [(master.address, (master.data_dir,)) for master in config.masters]
     found: set[Path] = set()
     for address, folders in nodes:
-        there = filter(os.path.lexists, (config.run_dir, *folders))  # for `is_dir` a closed folder is an error
-        own = _inside(place, (Path(os.path.realpath(folder)) for folder in there))
-        if own and is_own_address(address, NAME_WAIT_S):  # else this machine has others of the same names
+        configured = (config.run_dir, *folders) if with_run_dir else folders
+        there = filter(os.path.lexists, configured)  # `is_dir` raises below an inaccessible directory
+        own = [folder for folder in (Path(os.path.realpath(one)) for one in there) if matches(folder)]
+        if own and is_own_address(address, NAME_WAIT_S):  # else these are unrelated directories with the same paths
             found.update(own)
     return sorted(found)
+
+
+def _data_folders(cli: Cli, place: Path) -> list[Path]:
+    """Return the data and run directories of this machine's nodes that are below `place`."""
+    return _node_directories(cli, lambda folder: bool(_inside(place, [folder])))
 
 
 def _inside(place: Path, folders: Iterable[Path]) -> list[Path]:

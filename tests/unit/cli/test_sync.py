@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 from click.testing import Result
 
-from dfs.cli.transfer.sync import only_one, sides
+from dfs.cli.transfer.sync import parse_operands
 from dfs.errors import Conflict
+from dfs.sync.lock import sync_lock
 from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]
@@ -38,13 +39,13 @@ def photos(tmp_path: Path) -> Path:
     ],
 )
 def test_the_side_in_the_cluster_is_marked(typed: tuple[str, str], found: tuple[str, str, bool]) -> None:
-    assert sides(typed) == found
+    assert parse_operands(typed) == found
 
 
 def test_what_is_not_clear_is_refused_with_both_ways(run: Run, photos: Path) -> None:
     refused = run("sync", "photos", "/p")
     assert refused.exit_code == 2
-    assert "`dfs sync photos dfs:/p` stores, `dfs sync dfs:photos /p` fetches" in refused.stderr
+    assert "`dfs sync photos dfs:/p` uploads, `dfs sync dfs:photos /p` downloads" in refused.stderr
     assert "dfs cp -r" in run("sync", "dfs:/a", "dfs:/b").stderr
 
 
@@ -59,7 +60,7 @@ def test_only_what_changed_is_sent(run: Run, photos: Path, client: MemoryClient)
     counts = json.loads(run("sync", "--json", "--delete", photos, "dfs:/p").stdout)
     assert (counts["file_count"], counts["size"], counts["removed_count"]) == (1, 9, 1)
     assert [entry.path for entry in client.list_trash()][-1] == "/p/other"
-    assert run("sync", "-azq", "--progress", photos, "dfs:/p").output == ""
+    assert run("sync", "-rlzq", "--progress", photos, "dfs:/p").output == ""
 
 
 def test_there_and_back_again_keeps_the_times(run: Run, photos: Path, tmp_path: Path) -> None:
@@ -107,7 +108,7 @@ def test_a_file_where_a_directory_is_stays_unless_deleting(run: Run, photos: Pat
     client.put(io.BytesIO(b"x"), "/p/2026", parents=True)
     refused = run("sync", photos, "dfs:/p")
     assert refused.exit_code == 1
-    assert "'2026' is of another kind on the other side" in refused.stderr
+    assert "'2026': it is a directory in the source but a file in the target" in refused.stderr
     assert client.exists("/p/cat.jpg"), "the others are sent"
     assert run("sync", "--delete", photos, "dfs:/p").exit_code == 0
     assert client.exists("/p/2026/dog.jpg")
@@ -131,7 +132,7 @@ def test_a_file_that_changes_while_it_is_read_is_told(run: Run, photos: Path, cl
 
 
 def test_the_same_sync_does_not_run_twice_at_once(run: Run, photos: Path) -> None:
-    with only_one(f"None /p {photos}"):
+    with sync_lock(f"None /p {photos}"):
         refused = run("sync", photos, "dfs:/p")
         assert refused.exit_code == 1
         assert "is running" in refused.stderr

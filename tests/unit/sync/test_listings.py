@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,7 +19,7 @@ from dfs.net.messages import ListDirectoriesReply
 from dfs.net.parts import ListedDirectory
 from dfs.sync import local_tree
 from dfs.sync.local_tree import LocalTree, looked_at
-from dfs.sync.plan import DIRECTORY, DIRECTORY_SIZE, OTHER, Entry, Listing, Type, directories_of_both
+from dfs.sync.plan import DIRECTORY, OTHER, Entry, Listing, Type, directories_of_both
 from dfs.sync.remote_tree import RemoteTree, rows_of
 
 Shape = dict[str, "int | Shape"]  # a name: a file's size, or what is in a directory
@@ -82,12 +81,10 @@ def test_links_and_times_are_told_as_by_a_listing() -> None:
     root = Directory(1, 0, 0)
     root.entries.add("link", File(1, 1, 0, 0, Attributes(LINK_MODE, 0, 0, 3, b"to/\xc3\xa9"), 0, b""))
     root.entries.add("made", File(7, 7, 9_000, 9_000, plain(FILE_MODE, 0, 0, 3), 4, b""))
-    root.entries.add("pipe", File(1, 1, 0, 0, plain(0o010644, 0, 0, 3), 0, b""))
     root.entries.add("put", file_of(4, 0))
     assert dict(rows_of(directories_page(root, "")[0][0])) == {
         "link": Entry(Type.LINK, link="to/é"),
         "made": Entry(Type.FILE, 4, 9, is_dated=False),
-        "pipe": OTHER,
         "put": Entry(Type.FILE, 4, 1),
     }
 
@@ -96,7 +93,7 @@ def test_a_directory_of_too_many_entries_is_left_to_its_own_listing(monkeypatch:
     monkeypatch.setattr(directory_walk, "ENTRIES_MAX", 2)
     shape: Shape = {"long": {"a": 1, "b": 1, "c": 1}, "short": {"a": 1}}
     remote = RemoteTree(
-        lambda start: ListDirectoriesReply(*directories_page(tree_of(shape), start)), lambda path: {path: OTHER}
+        lambda start: ListDirectoriesReply(*directories_page(tree_of(shape), start)), lambda path, _: {path: OTHER}
     )
     assert dict(remote("")) == {"long": DIRECTORY, "short": DIRECTORY}
     assert remote("long") == {"long": OTHER}
@@ -114,7 +111,7 @@ def test_what_is_left_out_is_not_fetched_and_failures_are_told() -> None:
             raise NotFound("y has just gone")
         return ListDirectoriesReply((ListedDirectory(start),), {"": "b", "x2": "z"}.get(start, ""))
 
-    remote = RemoteTree(fetch, lambda path: {path: OTHER})
+    remote = RemoteTree(fetch, lambda path, _: {path: OTHER})
     assert remote("") == {}
     assert remote("x") == {}
     assert asked == ["", "b", "x"], "the page between came ahead; the rest of it was skipped"
@@ -141,21 +138,16 @@ def test_many_local_files_are_listed_as_one_by_one(tmp_path: Path, monkeypatch: 
         (tmp_path / "link").symlink_to("inner")
         os.mkfifo(tmp_path / "pipe")
         found = tree("")
-        assert (found["link"], found["pipe"], found["inner"]) == (Entry(Type.LINK, link="inner"), OTHER, DIRECTORY)
+        assert (found["link"], found["pipe"], found["inner"]) == (
+            Entry(Type.LINK, link="inner"),
+            Entry(Type.PIPE),
+            DIRECTORY,
+        )
         assert len(found) == count + 3
     finally:
         os.close(folder)
     with pytest.raises(FileNotFoundError):
         tree("missing")
-
-
-def test_names_are_read_in_the_encoding_of_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / os.fsdecode(b"\xe9")).mkdir()
-    monkeypatch.setattr(sys, "getfilesystemencoding", lambda: "iso8859-1")
-    remote = rows_of(ListedDirectory("", b"\0\xc3\xa9", (DIRECTORY_SIZE,), (0,)))
-    assert directories_of_both(LocalTree(tmp_path)(""), remote) == ["é"]
-    (tmp_path / os.fsdecode(b"\xf6")).symlink_to("a")
-    assert LocalTree(tmp_path)("") == {"é": DIRECTORY, "ö": Entry(Type.LINK, link="a")}
 
 
 def test_a_file_that_goes_while_it_is_listed_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,10 +15,11 @@ from hypothesis import strategies as st
 
 from dfs.cli.context import Cli
 from dfs.cli.transfer.runner import Run, run_transfer
-from dfs.cli.transfer.sync import FEW, Direction, Fetching, Storing
+from dfs.cli.transfer.sync_directions import BULK_FILES_MIN, Direction, Download, RunOptions, Upload
 from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.net.parts import Kind
+from dfs.sync.large_files import download_part_name
 from dfs.sync.patterns import Rule, Rules
 from dfs.sync.plan import DIRECTORY, Entry, Type, Wanted, part_name, plan_tree
 from dfs.testing.memory_client import START_MS, MemoryClient
@@ -89,9 +90,8 @@ def sync(kind: type[Direction], client: MemoryClient, folder: Path, **wanted: An
     """Run one sync; return how many files it sent."""
     todo = Wanted(**{"deletes": True, "is_sure": True, "part_size": PART_SIZE, **wanted})
     with run_transfer(Cli(client=cast(DfsClient, client)), None, in_parallel=False) as run:
-        direction = kind(run, folder, "/t", todo, is_dry=False, is_told=False)
-        direction.list_ahead = direction.list_remote
-        direction.start()
+        direction = kind(run, folder, "/t", todo, RunOptions())
+        direction.copy_content()
     assert not run.failures.count
     return run.tally.file_count
 
@@ -105,7 +105,7 @@ def test_any_two_trees_become_alike_after_any_interruption(
         client, folder = Broken(), Path(name) / "t"
         Clock().write(folder, source if is_storing else target)
         store(client, "/t", target if is_storing else source)
-        kind = Storing if is_storing else Fetching
+        kind = Upload if is_storing else Download
         client.calls_left = calls
         try:
             sync(kind, client, folder)
@@ -122,12 +122,12 @@ def test_a_store_in_parts_goes_on_where_it_stopped(tmp_path: Path) -> None:
     Clock().write(tmp_path / "t", {"big": b"0123456789ab"})
     client.calls_left = 5
     with pytest.raises(ConnectionFailed):
-        sync(Storing, client, tmp_path / "t")
+        sync(Upload, client, tmp_path / "t")
     client.calls_left = 1 << 30
     (waiting,) = there(client, "/t").values()
     assert 0 < len(waiting) < 12
     client.calls.clear()
-    assert sync(Storing, client, tmp_path / "t") == 1
+    assert sync(Upload, client, tmp_path / "t") == 1
     assert there(client, "/t") == {"big": b"0123456789ab"}
     assert (
         len([call for call in client.calls if call.startswith(("put", "write_at"))]) == (12 - len(waiting)) / PART_SIZE
@@ -141,9 +141,9 @@ def test_parts_of_another_content_are_not_gone_on_with(tmp_path: Path) -> None:
     entry = Entry(Type.FILE, facts.st_size, facts.st_mtime_ns // 1_000_000)
     client.put(io.BytesIO(b"9999"), f"/t/{part_name('big', entry)}", parents=True)
     client.put(io.BytesIO(b"9999"), "/t/.gone.0123456789ab.dfs-part")
-    assert sync(Storing, client, tmp_path / "t", deletes=False) == 1
+    assert sync(Upload, client, tmp_path / "t", deletes=False) == 1
     assert there(client, "/t") == {"big": b"0123456789ab", ".gone.0123456789ab.dfs-part": b"9999"}
-    sync(Storing, client, tmp_path / "t", deletes=False, parts_since_ms=1 << 50)
+    sync(Upload, client, tmp_path / "t", deletes=False, parts_since_ms=1 << 50)
     assert there(client, "/t") == {"big": b"0123456789ab"}
 
 
@@ -152,10 +152,10 @@ def test_half_fetched_files_are_gone_on_with_only_when_they_are_right(tmp_path: 
     store(client, "/t", {"right": b"0123456789ab", "wrong": b"0123456789ab"})
     (tmp_path / "t").mkdir()
     for status in client.list("/t"):
-        name = part_name(status.path, Entry(Type.FILE, status.size, status.mtime_ms))
+        name = download_part_name(status.path, status)
         (tmp_path / "t" / name).write_bytes(b"01234" if status.path == "right" else b"99999")
     client.calls.clear()
-    assert sync(Fetching, client, tmp_path / "t") == 2
+    assert sync(Download, client, tmp_path / "t") == 2
     assert here(tmp_path / "t") == {"right": b"0123456789ab", "wrong": b"0123456789ab"}
     assert "read(5, 7) /t/right" in client.calls
     assert "read(0, 12) /t/wrong" in client.calls
@@ -169,9 +169,9 @@ def test_a_name_that_the_source_takes_for_another_one_is_not_removed(
     Clock().write(tmp_path / "t", {"A": b"1"})
     with monkeypatch.context() as patch:
         patch.setattr(os.path, "lexists", lambda path: Path(path).name in both)  # as on a disk for Windows
-        sync(Storing, client, tmp_path / "t")
+        sync(Upload, client, tmp_path / "t")
     assert there(client, "/t") == both
-    sync(Storing, client, tmp_path / "t")
+    sync(Upload, client, tmp_path / "t")
     assert there(client, "/t") == {"A": b"1"}
 
 
@@ -181,21 +181,21 @@ def test_a_name_that_goes_makes_room_for_one_that_the_disk_takes_for_it(
     client, done = MemoryClient(), []
     store(client, "/t", {"A": {"x": b"1"}})
     Clock().write(tmp_path / "t", {"a": {"x": b"1"}})
-    monkeypatch.setattr(Fetching, "make", lambda _, step: done.append(f"make {step.path}"))
-    monkeypatch.setattr(Fetching, "remove", lambda _, path, __: done.append(f"remove {path}"))
-    monkeypatch.setattr(Fetching, "send", lambda _, path, __: done.append(f"fetch {path}"))
+    monkeypatch.setattr(Download, "make", lambda _, step: done.append(f"make {step.path}"))
+    monkeypatch.setattr(Download, "remove", lambda _, path, __, **___: done.append(f"remove {path}"))
+    monkeypatch.setattr(Download, "send", lambda _, path, __: done.append(f"fetch {path}"))
     monkeypatch.setattr(Run, "do", lambda _, __, task: done.append(task))  # done some time
-    sync(Fetching, client, tmp_path / "t", part_size=100, is_final=True)
+    sync(Download, client, tmp_path / "t", part_size=100, is_final=True)
     assert done[:2] == ["remove a", "make A"]
 
 
 def test_many_files_are_fetched_in_bulk(tmp_path: Path) -> None:
     client = MemoryClient()
-    tree: Tree = {f"{number}": {f"{n}": b"x" for n in range(9)} for number in range(2 * FEW // 9)}
+    tree: Tree = {f"{number}": {f"{n}": b"x" for n in range(9)} for number in range(2 * BULK_FILES_MIN // 9)}
     store(client, "/t", tree)
     (tmp_path / "t" / "3").mkdir(parents=True)
     (tmp_path / "t" / "3" / "4").write_bytes(b"other")
-    count = sync(Fetching, client, tmp_path / "t", part_size=100)
+    count = sync(Download, client, tmp_path / "t", part_size=100)
     assert count == 9 * len(tree)
     assert here(tmp_path / "t") == tree
 
@@ -220,7 +220,7 @@ PATTERNS = [
     ("[ab]?", "bz", False, True),
     ("[!ab]?", "bz", False, False),
     ("[]x]", "]", False, True),
-    ("[z-a]", "[z-a]", False, True),
+    ("[z-a]", "z", False, True),
     ("[*]", "*", False, True),
     ("[*]", "a", False, False),
     ("a.b", "axb", False, False),
@@ -243,7 +243,7 @@ def test_what_is_excluded_is_neither_sent_nor_removed(tmp_path: Path) -> None:
     client = MemoryClient()
     store(client, "/t", {"old": {"x.db": b"1", "y": b"2"}, "gone": {"z": b"3"}, "x.db": b"4"})
     Clock().write(tmp_path / "t", {"new": b"5", "new.db": b"6"})
-    sync(Storing, client, tmp_path / "t", rules=Rules([Rule("*.db", False)]))
+    sync(Upload, client, tmp_path / "t", rules=Rules([Rule("*.db", False)]))
     assert there(client, "/t") == {"old": {"x.db": b"1"}, "x.db": b"4", "new": b"5"}
 
 

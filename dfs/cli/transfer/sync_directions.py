@@ -1,0 +1,529 @@
+"""Execute a sync in either direction: first the content pass, then the attribute pass."""
+
+from __future__ import annotations
+
+import abc
+import os
+import stat
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from itertools import chain, islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from dfs import paths
+from dfs.cli import output
+from dfs.cli.exit_codes import EXIT_NOT_FOUND, LocalError
+from dfs.cli.transfer.runner import Run, Workers
+from dfs.cli.transfer.walk import local_child, make_root
+from dfs.client.attributes import attributes_of, creator, set_local
+from dfs.client.local_files import settle
+from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
+from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
+from dfs.errors import DfsError, InvalidName, NotADirectory, NotFound, Unsupported
+from dfs.net.messages import LocateManyReply
+from dfs.net.parts import Kind, NewAttributes
+from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
+from dfs.sync.large_files import fetch_large, has_same_content, store_large, time_ms
+from dfs.sync.local_tree import (
+    LocalTree,
+    WritableDirectories,
+    list_local_attributes,
+    local_attributes,
+    set_local_attributes,
+)
+from dfs.sync.plan import NOTHING, TIME_MS_MIN, Act, Entry, Listing, Protection, Step, Type, Wanted, plan_tree
+from dfs.sync.remote_tree import RemoteTree, list_directory, remote_attributes
+
+BULK_FILES_MIN: Final = 100  # fewer small files are downloaded one by one instead of locating the whole tree
+_SPECIAL_TYPES: Final = {Type.PIPE: stat.S_IFIFO, Type.SOCKET: stat.S_IFSOCK}
+_PUBLIC_DIRECTORY: Final = 0o755
+
+
+class RunOptions(NamedTuple):
+    """The options that affect execution and output, but not the content plan."""
+
+    preserve: Preserve = Preserve()
+    is_dry: bool = False
+    is_verbose: bool = False
+    is_quiet: bool = False
+    nested_source: str | None = None  # the source's path within the target, if a mount makes them overlap
+    check_roots: Callable[[Listing, Listing], None] | None = None  # see `plan_tree`
+
+
+class Direction(abc.ABC):
+    """One sync run. Small files are batched as the plan yields them; workers do everything else."""
+
+    def __init__(self, run: Run, local: Path, remote: str, wanted: Wanted, options: RunOptions) -> None:
+        self.run = run
+        self.client = run.cli.client
+        self.local = local
+        self.remote = remote
+        self.wanted = wanted
+        self.options = options
+        self.list_local = LocalTree(local)
+        self.list_remote = RemoteTree(partial(self.client.list_directories, remote), self._list_remote_directory)
+        self._listed: set[str] = set()  # paths that --verbose has printed
+        self._unreadable: set[str] = set()  # directories whose listing error has been reported
+        self._refused: list[str] = []  # the first attribute change that the target did not permit
+
+    def execute(self) -> None:
+        """Run both passes. The first must be complete before the second starts."""
+        for one_pass in (self.copy_content, self.copy_attributes):
+            with Workers(self.run.failed) as self.run.workers:
+                one_pass()
+                self.run.workers.finish()
+        if self._refused:
+            self.run.skip(f"warning: some attributes were not preserved; first error: {self._refused[0]}")
+
+    @abc.abstractmethod
+    def copy_content(self) -> None:
+        """Create, replace and remove entries."""
+
+    @abc.abstractmethod
+    def copy_attributes(self) -> None:
+        """Set the attributes that the options preserve."""
+
+    @abc.abstractmethod
+    def send(self, path: str, size: int) -> None:
+        """Transfer one file outside a batch."""
+
+    @abc.abstractmethod
+    def make(self, step: Step) -> None:
+        """Create a directory in the target."""
+
+    @abc.abstractmethod
+    def link(self, step: Step) -> None:
+        """Create or replace a symbolic link."""
+
+    @abc.abstractmethod
+    def make_special(self, step: Step) -> None:
+        """Create a named pipe or a socket."""
+
+    @abc.abstractmethod
+    def remove(self, path: str, old: Entry, *, is_part: bool) -> None:
+        """Remove an entry from the target, recursively. `is_part`: it is an expired partial file."""
+
+    @abc.abstractmethod
+    def set_time(self, path: str, time_ms: int) -> None:
+        """Set the modification time of a file in the target."""
+
+    @abc.abstractmethod
+    def set_attributes(self, update: Update) -> None:
+        """Set the attributes of an entry in the target."""
+
+    def prepare_parent(self, path: str) -> None:  # noqa: B027 - the cluster does not enforce permissions
+        """Make the directory that contains a target entry writable."""
+
+    def has_source(self, path: str) -> bool:  # noqa: ARG002 - only a local source can be case-insensitive
+        """Return whether the source resolves a name that its listing lacks, as a case-insensitive disk does."""
+        return False
+
+    def protection(self, path: str, _kind: Type) -> str:
+        """Return why a target entry must not be removed or replaced, or ""."""
+        return "it is the source directory, seen through a mount" if path == self.options.nested_source else ""
+
+    def remote_path(self, path: str) -> str:
+        """Return the cluster path for a path relative to the root."""
+        return paths.join(self.remote, path) if path else self.remote
+
+    def _list_remote_directory(self, path: str, may_have_appends: bool) -> Listing:
+        return list_directory(self.client, self.remote_path(path), may_have_appends=may_have_appends)
+
+    # --- the content pass
+
+    def run_plan(
+        self,
+        list_source: Callable[[str], Listing],
+        list_target: Callable[[str], Listing],
+        protection: Protection | None,
+    ) -> Iterator[Step]:
+        """Execute the plan, except for the small files, which are yielded for batching."""
+
+        def listed(lister: Callable[[str], Listing], path: str) -> Listing | None:
+            try:
+                return lister(path)
+            except (OSError, DfsError) as error:
+                if lister is list_target and isinstance(error, FileNotFoundError):
+                    return NOTHING
+                if not path:
+                    raise
+                self._unreadable.add(path)
+                self.run.failed(path, error)
+                return None
+
+        listers = partial(listed, list_source), partial(listed, list_target)
+        failed_prefix = "/"  # a directory that could not be created: a symbolic link out of the tree may have its name
+        for step in plan_tree(*listers, self.wanted, protection, self.options.check_roots):
+            if step.path.startswith(failed_prefix):
+                continue
+            self.report(step)
+            if step.act in (Act.SKIP, Act.KEEP, Act.CLASH):
+                continue
+            if not self.options.is_dry:
+                self.prepare_parent(step.path)
+            if step.act is Act.COMPARE:
+                self.run.do(step.path, partial(self.compare, step))
+            elif self.options.is_dry:
+                continue
+            elif not self.prepare(step):
+                failed_prefix = f"{step.path}/"
+            elif step.act in (Act.ADD, Act.REPLACE):
+                if step.entry.type is not Type.FILE:
+                    create = self.link if step.entry.type is Type.LINK else self.make_special
+                    self.run.do(step.path, partial(create, step))
+                elif step.entry.size > self.wanted.part_size:
+                    self.submit(step.path, step.entry.size)
+                else:
+                    yield step
+
+    def report(self, step: Step) -> None:
+        """Print a step if requested. Count skipped entries, and in a dry run the planned changes."""
+        tally, is_file = self.run.tally, step.act in (Act.ADD, Act.REPLACE)
+        if step.act is Act.SKIP:
+            tally.add(skipped=1)
+            if self.options.is_verbose:
+                hint = "" if step.entry.type is Type.OTHER else "; -a or -D copies it"
+                self.run.skip(f"{step.path}: skipped: it is a {step.entry.type.value}{hint}")
+        elif step.act is Act.KEEP:
+            tally.add(skipped=1)
+            if not self.options.is_quiet:
+                self.run.skip(f"{step.path}: not deleted: {step.reason}")
+        elif step.act is Act.CLASH:
+            self.run.failed(step.path, LocalError(f"cannot replace {step.path!r}: {step.reason}"))
+        elif is_file or step.act in (Act.MAKE, Act.REMOVE):
+            is_directory = Type.DIRECTORY in (step.entry.type, step.old.type if step.old else None)
+            self._print(step.act.value, step.path, is_directory=is_directory)
+            if self.options.is_dry:
+                tally.add(files=is_file, size=step.entry.size, removed=step.old is not None)
+
+    def _print(self, label: str, path: str, *, is_directory: bool) -> None:
+        if self.options.is_verbose and path not in self._listed:
+            self._listed.add(path)
+            output.line(f"{label:7}  {output.display(path or '.')}{'/' * is_directory}")
+
+    def prepare(self, step: Step) -> bool:
+        """Remove the old entry and create a directory, as the step requires; return whether that succeeded."""
+        if step.act in (Act.REMOVE, Act.FORGET) and not self.wanted.is_final:
+            self.run.do(step.path, partial(self._remove_and_count, step))
+            return True
+        with self.run.failures.catch():
+            if step.old is not None:
+                self._remove_and_count(step)
+            if step.act is Act.MAKE:
+                self.make(step)
+            return True
+        return False
+
+    def _remove_and_count(self, step: Step) -> None:
+        assert step.old is not None, "the step has an entry to remove"
+        if step.act is Act.REMOVE and self.has_source(step.path):
+            self.report(Step(Act.KEEP, step.path, reason="the source has this name in a different spelling"))
+            return
+        self.remove(step.path, step.old, is_part=step.act is Act.FORGET)
+        self.run.tally.add(removed=step.act is not Act.FORGET)
+
+    def submit(self, path: str, size: int) -> None:
+        """Queue the transfer of one file."""
+        self.run.do(path, partial(self.send, path, size))
+
+    def compare(self, step: Step) -> None:
+        """Transfer a file of equal size if its content differs; otherwise copy only its time."""
+        if not has_same_content(self.client, self.remote_path(step.path), self.local / step.path):
+            self.report(step._replace(act=Act.REPLACE))
+            if not self.options.is_dry:
+                self.send(step.path, step.entry.size)
+        elif not step.has_time and not self.options.is_dry:
+            self.set_time(step.path, step.entry.time_ms)
+
+    # --- the attribute pass
+
+    def attribute_updates(self, *, is_upload: bool) -> Iterator[Callable[[], None]]:
+        """Report the attribute updates and yield a task for each, directories after their contents."""
+        if not self.options.preserve.is_enabled:
+            return
+        try:
+            local_root, remote_root = (
+                local_attributes(self.local.stat()),
+                remote_attributes(self.client.stat(self.remote)),
+            )
+        except FileNotFoundError:
+            if self.options.is_dry:  # the target was not created
+                return
+            raise
+        local = partial(self._list_attributes, lambda path: list_local_attributes(self.local / path))
+        remote = partial(self._list_attributes, self._list_remote_attributes)
+        sides = ((local_root, remote_root), local, remote) if is_upload else ((remote_root, local_root), remote, local)
+        for update in plan_attributes(*sides, self.options.preserve, self.wanted.rules):
+            if update.changes != NewAttributes(mtime_us=update.changes.mtime_us):  # a time alone is not worth a line
+                self._print("attrs", update.path, is_directory=update.is_directory)
+            if not self.options.is_dry:
+                yield partial(self._update, update)
+
+    def _list_remote_attributes(self, path: str) -> dict[str, Attributes]:
+        return {status.path: remote_attributes(status) for status in self.client.list(self.remote_path(path))}
+
+    def _list_attributes(self, lister: ListAttributes, path: str) -> Mapping[str, Attributes]:
+        try:
+            return {} if path in self._unreadable else lister(path)
+        except (FileNotFoundError, NotADirectoryError):  # removed or replaced concurrently
+            return {}
+        except (OSError, DfsError) as error:
+            self.run.failed(path, error)
+            return {}
+
+    def _update(self, update: Update) -> None:
+        try:
+            self.set_attributes(update)
+        except FileNotFoundError:
+            pass  # removed concurrently
+        except (PermissionError, Unsupported) as error:
+            # A FAT disk, another user's directory, or a cluster that has not finished its upgrade. The data is there.
+            if not self._refused:
+                self._refused.append(
+                    f"{update.path or '.'}: {error if isinstance(error, DfsError) else error.strerror}"
+                )
+
+
+class Upload(Direction):
+    """A sync from a local directory to the cluster."""
+
+    def copy_content(self) -> None:
+        if not self.local.exists():
+            raise LocalError(f"{str(self.local)!r} does not exist", EXIT_NOT_FOUND)
+        if not self.local.is_dir():
+            raise LocalError(f"{str(self.local)!r} is a file; use `dfs put`", EXIT_NOT_FOUND)
+        if not self.options.is_dry:
+            self._make_private("")
+            make_root(self.client, self.remote, parents=True)
+        events = PackEvents(self._uploaded, self._failed, lambda item: self.submit(self._relative(item), 0))
+        self.client.put_many(self._small_files(), events, overwrite=True, parents=True, keeps_time=True)
+
+    def copy_attributes(self) -> None:
+        for task in self.attribute_updates(is_upload=True):
+            self.run.do(self.remote, task)
+
+    def _small_files(self) -> Iterator[PackItem]:
+        # Without a protection, the plan does not need to list a directory before removing it.
+        protection = self.protection if self.options.nested_source else None
+        for step in self.run_plan(self.list_local, self.list_remote, protection):
+            if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms == TIME_MS_MIN:
+                self.submit(step.path, step.entry.size)
+            else:
+                yield PackItem(self.local / step.path, self.remote_path(step.path))
+
+    def _relative(self, item: PackItem) -> str:
+        return item.path.removeprefix(self.remote).lstrip("/")
+
+    def _uploaded(self, _item: PackItem, size: int) -> None:
+        self.run.tally.add(files=1, size=size)
+        self.run.advance(size)
+
+    def _failed(self, item: PackItem, error: DfsError) -> None:
+        self.run.failed(str(item.source), error)
+
+    def send(self, path: str, size: int) -> None:  # noqa: ARG002 - the file may have changed since it was listed
+        source, target = self.local / path, self.remote_path(path)
+        status = source.stat()
+        entry = Entry(Type.FILE, status.st_size, time_ms(status))
+        if entry.size > self.wanted.part_size:
+            store_large(self.client, source, target, entry, self.run.advance, self.wanted.part_size)
+        else:
+            self.client.put(
+                source,
+                target,
+                overwrite=True,
+                parents=True,
+                mtime_ms=entry.time_ms,
+                attributes=attributes_of(status),
+                progress=self.run.advance,
+            )
+        self.run.tally.add(files=1, size=entry.size)
+
+    def link(self, step: Step) -> None:
+        link = self.remote_path(step.path)
+        if step.act is Act.REPLACE:
+            self.client.delete(link)  # to the trash: a file may have replaced the link since it was listed
+        try:
+            self.client.symlink(step.entry.link, link)
+        except NotFound:  # the parent is created implicitly by files that are still in flight
+            self.client.make_directory(paths.parent(link), parents=True)
+            self.client.symlink(step.entry.link, link)
+        self.run.tally.add(files=1)
+
+    def make_special(self, step: Step) -> None:
+        mode = _SPECIAL_TYPES[step.entry.type] | stat.S_IMODE((self.local / step.path).lstat().st_mode)
+        attributes = NewAttributes(mode=mode, creator=creator().creator)
+        self.client.create_file(self.remote_path(step.path), attributes, parents=True)
+        self.run.tally.add(files=1)
+
+    def make(self, step: Step) -> None:
+        if not self._make_private(step.path) and step.is_empty:  # other directories are created with their files
+            self.client.make_directory(self.remote_path(step.path), parents=True)
+
+    def _make_private(self, path: str) -> bool:
+        """Create a private directory with its mode, so that mounts never expose its files; return whether it is one."""
+        if not self.options.preserve.modes:
+            return False
+        mode = stat.S_IMODE((self.local / path).stat().st_mode)
+        if mode & _PUBLIC_DIRECTORY == _PUBLIC_DIRECTORY:
+            return False
+        self.client.make_directory(self.remote_path(path), parents=True, attributes=NewAttributes(mode=mode))
+        return True
+
+    def has_source(self, path: str) -> bool:
+        return os.path.lexists(self.local / path)
+
+    def remove(self, path: str, old: Entry, *, is_part: bool) -> None:
+        self.client.delete(self.remote_path(path), recursive=old.type is Type.DIRECTORY, skip_trash=is_part)
+
+    def set_time(self, path: str, time_ms: int) -> None:
+        self.client.touch(self.remote_path(path), mtime_ms=time_ms, no_create=True)
+
+    def set_attributes(self, update: Update) -> None:
+        self.client.set_attributes(self.remote_path(update.path), update.changes, follow_symlinks=not update.path)
+
+
+class Download(Direction):
+    """A sync from the cluster to a local directory."""
+
+    def __init__(self, run: Run, local: Path, remote: str, wanted: Wanted, options: RunOptions) -> None:
+        super().__init__(run, local, remote, wanted, options)
+        self._writable = WritableDirectories()
+
+    def execute(self) -> None:
+        with self._writable:
+            super().execute()
+
+    def copy_content(self) -> None:
+        if self.client.stat(self.remote).kind is not Kind.DIRECTORY:
+            raise NotADirectory(f"{self.remote!r} is a file; use `dfs get -f`")
+        if not self.options.is_dry:
+            self.local.mkdir(self._initial_mode(""), parents=True, exist_ok=True)
+        small = self.run_plan(self.list_remote, self.list_local, self.protection)
+        first = list(islice(small, BULK_FILES_MIN))
+        if len(first) < BULK_FILES_MIN:
+            for step in first:
+                self.submit(step.path, step.entry.size)
+            return
+        events = UnpackEvents(self._downloaded, self._failed, lambda item: self.submit(item.file.path, item.file.size))
+        self.client.get_many(self._pages(chain(first, small)), events, overwrite=True)
+
+    def copy_attributes(self) -> None:
+        self._writable.restore()
+        for task in self.attribute_updates(is_upload=False):
+            with self.run.failures.catch():  # in order: a directory's new mode may deny access to its contents
+                task()
+
+    def protection(self, path: str, kind: Type) -> str:
+        """Protect what an upload cannot copy: the cluster has no backup of it."""
+        if not self.wanted.transfers(kind):
+            return f"it is a {kind.value}, which an upload skips"
+        if not self._is_valid_name(path):
+            return "the cluster cannot store its name"
+        access = {Type.FILE: os.R_OK, Type.DIRECTORY: os.R_OK | os.X_OK}.get(kind)
+        if access is not None and not os.access(self.local / path, access) and os.path.lexists(self.local / path):
+            return "it is not readable, so an upload cannot copy it"
+        return super().protection(path, kind)
+
+    def _is_valid_name(self, path: str) -> bool:
+        try:
+            return paths.split(self.remote_path(path))[-1] != paths.SNAPSHOTS
+        except InvalidName:
+            return False
+
+    def _pages(self, steps: Iterator[Step]) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
+        """Merge the steps with the pages of chunk locations; both are sorted by path."""
+        step = next(steps, None)
+        for page in self.client.locate_many(self.remote):
+            items = []
+            for file in page.files:
+                while step is not None and step.path.split("/") < file.path.split("/"):
+                    self.submit(step.path, step.entry.size)  # removed or created since the page was read
+                    step = next(steps, None)
+                if step is None:
+                    break
+                if step.path == file.path:
+                    if is_packable(file):
+                        with self.run.failures.catch():  # the name may be invalid on this machine
+                            items.append(UnpackItem(file, self.remote_path(file.path), self._local_path(file.path)))
+                    else:
+                        self.submit(step.path, step.entry.size)
+                    step = next(steps, None)
+            yield page, items
+            if step is None:
+                return
+        for remaining in chain(() if step is None else (step,), steps):
+            self.submit(remaining.path, remaining.entry.size)
+
+    def _local_path(self, path: str) -> Path:
+        directory, _, name = path.rpartition("/")
+        return local_child(self.local / directory, name)
+
+    def _downloaded(self, item: UnpackItem) -> None:
+        try:
+            set_local(item.target, item.file)
+        except OSError as error:  # removed concurrently, or the file system does not store times
+            self.run.failed(item.path, error)
+        self.run.tally.add(files=1, size=item.file.size)
+        self.run.advance(item.file.size)
+
+    def _failed(self, item: UnpackItem, error: DfsError) -> None:
+        self.run.failed(item.path, error)
+
+    def send(self, path: str, size: int) -> None:
+        source, target = self.remote_path(path), self._local_path(path)
+        if size > self.wanted.part_size:
+            status = fetch_large(self.client, source, target, self.run.advance)
+        else:
+            status = self.client.get(source, target, overwrite=True, progress=self.run.advance)
+            settle(target)
+            set_local(target, status)
+        self.run.tally.add(files=1, size=status.size)
+
+    def link(self, step: Step) -> None:
+        target = self._local_path(step.path)
+        if step.act is Act.REPLACE and target.is_symlink():  # a file that has replaced the link is not removed
+            target.unlink()
+        target.symlink_to(step.entry.link)
+        self.run.tally.add(files=1)
+
+    def make_special(self, step: Step) -> None:
+        target, mode = self._local_path(step.path), stat.S_IMODE(self.client.lstat(self.remote_path(step.path)).mode)
+        if step.entry.type is Type.PIPE:
+            os.mkfifo(target, mode)
+        else:
+            try:
+                os.mknod(target, stat.S_IFSOCK | mode)
+            except PermissionError:
+                if not os.access(target.parent, os.W_OK):
+                    raise
+                self.run.tally.add(skipped=1)  # macOS creates sockets only with bind(2)
+                self.run.skip(f"{step.path}: skipped: this system cannot create a socket file")
+                return
+        self.run.tally.add(files=1)
+
+    def make(self, step: Step) -> None:
+        self._local_path(step.path).mkdir(self._initial_mode(step.path), exist_ok=True)
+
+    def _initial_mode(self, path: str) -> int:
+        """Return the mode for a new directory: writable until the attribute pass, and private if the source is."""
+        if not self.options.preserve.modes:
+            return 0o777
+        return stat.S_IMODE(self.client.stat(self.remote_path(path)).mode) | stat.S_IRWXU
+
+    def prepare_parent(self, path: str) -> None:
+        self._writable.add((self.local / path).parent)
+
+    def remove(self, path: str, old: Entry, *, is_part: bool) -> None:  # noqa: ARG002 - there is no local trash
+        if old.type is Type.DIRECTORY:
+            self._writable.remove_tree(self.local / path)
+        else:
+            (self.local / path).unlink()
+
+    def set_time(self, path: str, time_ms: int) -> None:
+        os.utime(self.local / path, ns=(time_ms * 1_000_000,) * 2)
+
+    def set_attributes(self, update: Update) -> None:
+        # The root may be a symbolic link that the user named.
+        set_local_attributes(self.local / update.path if update.path else self.local.resolve(), update.changes)

@@ -1,0 +1,113 @@
+"""Plan the attribute pass of a sync: the modes, owners, groups and times that -p, -o, -g and -t preserve.
+
+This pass runs after all content has been transferred, because creating or removing an entry changes the time of its
+directory, and a read-only directory cannot be filled.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from dfs.net.parts import NewAttributes
+from dfs.sync.patterns import Rules
+from dfs.sync.plan import TIME_MS_MIN, child_path, is_part
+
+_SET_ID_BITS: Final = stat.S_ISUID | stat.S_ISGID
+
+
+class Attributes(NamedTuple):
+    """The attributes of one entry. `mode` includes the file type, as `st_mode` does."""
+
+    mode: int
+    uid: int
+    gid: int
+    mtime_us: int
+
+
+class Preserve(NamedTuple):
+    """The attributes to copy to the target."""
+
+    modes: bool = False
+    times: bool = False
+    owners: bool = False
+    groups: bool = False
+    allowed_groups: Collection[int] | None = None  # the groups that the user may assign; None: all
+
+    @property
+    def is_enabled(self) -> bool:
+        return self.modes or self.times or self.owners or self.groups
+
+
+class Update(NamedTuple):
+    """The attributes to set on one target entry; the path "" is the root."""
+
+    path: str
+    changes: NewAttributes
+    is_directory: bool
+
+
+ListAttributes = Callable[[str], Mapping[str, Attributes]]
+
+
+def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> NewAttributes | None:
+    """Return what to set on the target, or None if it is up to date or does not correspond to the source."""
+    kind = stat.S_IFMT(source.mode)
+    if kind != stat.S_IFMT(target.mode) or kind in (stat.S_IFCHR, stat.S_IFBLK):
+        return None
+    mtime_us = None
+    if kind == stat.S_IFREG:
+        # Only the content pass sets file times, since later syncs take an equal time for equal content.
+        if max(TIME_MS_MIN, source.mtime_us // 1000) != max(TIME_MS_MIN, target.mtime_us // 1000):
+            return None
+    elif preserve.times and source.mtime_us != target.mtime_us:
+        mtime_us = source.mtime_us
+    may_set_group = preserve.groups and (preserve.allowed_groups is None or source.gid in preserve.allowed_groups)
+    uid = source.uid if preserve.owners else target.uid
+    gid = source.gid if may_set_group else target.gid
+    is_owner_changed = (uid, gid) != (target.uid, target.gid)
+    mode = stat.S_IMODE(source.mode if preserve.modes else target.mode)
+    if kind == stat.S_IFREG and (uid, gid) != (source.uid, source.gid) and (preserve.modes or is_owner_changed):
+        mode &= ~_SET_ID_BITS  # as `cp -p` does: the program would run as a different user or group
+    # chown clears the set-id bits of a local file, so they are set again.
+    sets_mode = kind != stat.S_IFLNK and (
+        mode != stat.S_IMODE(target.mode) or (is_owner_changed and mode & _SET_ID_BITS)
+    )
+    changes = NewAttributes(
+        mode=mode if sets_mode else None,
+        uid=None if uid == target.uid else uid,
+        gid=None if gid == target.gid else gid,
+        mtime_us=mtime_us,
+    )
+    return None if changes == NewAttributes() else changes
+
+
+def plan_attributes(
+    roots: tuple[Attributes, Attributes],
+    list_source: ListAttributes,
+    list_target: ListAttributes,
+    preserve: Preserve,
+    rules: Rules,
+) -> Iterator[Update]:
+    """Yield the updates for entries that exist in both trees, each directory after its contents."""
+
+    def pairs(directory: str) -> Iterator[tuple[str, Attributes, Attributes]]:
+        source, target = list_source(directory), list_target(directory)
+        for name in sorted(source.keys() & target.keys()):
+            path = child_path(directory, name)
+            is_partial = is_part(name) and stat.S_ISREG(source[name].mode)
+            if not is_partial and not rules.leaves_out(path, is_directory=stat.S_ISDIR(source[name].mode)):
+                yield path, source[name], target[name]
+
+    stack = [(("", *roots), pairs(""))]
+    while stack:
+        pair = next(stack[-1][1], None)
+        if pair is None:
+            pair, _ = stack.pop()
+        elif stat.S_ISDIR(pair[1].mode) and stat.S_ISDIR(pair[2].mode):
+            stack.append((pair, pairs(pair[0])))
+            continue
+        path, source, target = pair
+        if changes := changes_for(source, target, preserve):
+            yield Update(path, changes, stat.S_ISDIR(source.mode))
