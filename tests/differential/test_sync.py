@@ -1,0 +1,388 @@
+"""Compare `dfs sync` with rsync on generated trees, changes, filters and flags, in both directions.
+
+SEEDS=500 runs more cases and SEED=7 repeats one. Owners vary only when the test runs as root.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import shutil
+import stat
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from click.testing import CliRunner, Result
+
+from dfs.checksum import crc32c
+from dfs.cli.context import Cli
+from dfs.cli.group import cli
+from dfs.client import DfsClient
+from dfs.net.parts import NewAttributes
+from dfs.sync.patterns import Rule, Rules
+from tests.differential.differences import intended, seeds
+from tests.support.in_process.cluster import MemoryCluster
+
+pytestmark = pytest.mark.skipif(shutil.which("rsync") is None, reason="rsync is not installed")
+
+CHUNK_SIZE = 256 * 1024
+NAMES = ("a", "b", "ab", "a.log", "cache", "2024", "x [1]", "#a#", "a?", "a*", "a\\b", "- a", "!", "-", "]", "A", ".h")
+UNICODE_NAMES = ("é", "new\nline")
+WILDCARDS = (
+    "*",
+    "*",
+    "*",
+    "**",
+    "***",
+    "?",
+    "*.log",
+    "a*",
+    "*b",
+    "a**",
+    "**b",
+    "??",
+    "\\#*",
+    "x \\[1\\]",
+    "a\\?",
+    "a\\*",
+)
+CLASS_MEMBERS = ("a", "b", "a-c", "0-9", "z-a", "#-.", "\\]", "\\\\", "\\-", "A", "*", "[", "!", "^", "&&", "+-\\]")
+NAMED_CLASSES = "alnum alpha blank cntrl digit graph lower print punct space upper xdigit".split()  # noqa: SIM905
+FILE_MODES = (0o644, 0o644, 0o600, 0o755, 0o444, 0o640)
+DIRECTORY_MODES = (0o755, 0o755, 0o700, 0o555, 0o750, 0o1777, 0o2775)
+FLAG_SETS = ("-a", "-a", "-a", "-avh", "--archive", "-azP", "-r", "-rl", "-rp", "-rt", "-rlpt", "-og", "-pg", "-rD")
+
+
+class Node(NamedTuple):
+    kind: int  # stat.S_IFREG, ...
+    content: bytes  # file data or link target
+    mode: int | None
+    uid: int | None
+    gid: int | None
+    mtime_ms: int | None
+
+
+Tree = dict[str, Node]  # by relative path; "" is the root
+
+
+class Case:
+    """A source tree, a target tree that is an edited copy of it, and the options."""
+
+    def __init__(self, seed: int, owners: list[tuple[int, int]]) -> None:
+        self.rng = rng = random.Random(seed)
+        self.owners = owners
+        flags = rng.choice(FLAG_SETS)
+        self.letters = set("ptogD" if "a" in flags else flags)
+        self.deletes = rng.random() < 0.6
+        self.options = [flags, *["--delete"] * self.deletes, *["-c"] * (rng.random() < 0.4)]
+        self.rules = [random_rule(rng) for _ in range(rng.choice((0, 0, 1, 2, 4)))]
+        self.source: Tree = {"": self.node(stat.S_IFDIR)}
+        self.populate(self.source, "", rng.randint(3, 8), with_specials=True)
+        if rng.random() < 0.06:  # enough files for the bulk download
+            self.source |= {f"file{number}": self.node(stat.S_IFREG) for number in range(130)}
+        self.target: Tree = {} if rng.random() < 0.2 else self.edited_copy()
+
+    def node(self, kind: int) -> Node:
+        rng = self.rng
+        modes = DIRECTORY_MODES if kind == stat.S_IFDIR else FILE_MODES
+        if kind == stat.S_IFREG and ({"o", "g"} <= self.letters or not intended("sync-set-id-bits")):
+            modes += (0o4755, 0o2755)
+        content = b""
+        if kind == stat.S_IFREG:
+            content = self.content(rng.choice((0, 1, 8, 8, 8, 100, 5000) * 6 + (CHUNK_SIZE + 1,)))
+        elif kind == stat.S_IFLNK:
+            content = rng.choice((b"a", b"cache", b"nowhere/\xc3\xa9", b"."))
+        mode = 0o777 if kind == stat.S_IFLNK else rng.choice(modes)
+        return Node(kind, content, mode, *rng.choice(self.owners), self.time_ms())
+
+    def time_ms(self) -> int:
+        """Return a time that differs from the others by whole seconds, the resolution at which rsync compares."""
+        assert intended("sync-time-resolution")
+        return self.rng.randrange(10**9, 16 * 10**8) * 1000 + 250
+
+    def content(self, size: int) -> bytes:
+        """Return random bytes. Like many file formats, some end with their own checksum."""
+        data = self.rng.randbytes(size)
+        if size > 4 and self.rng.random() < 0.7:
+            return data[:-4] + crc32c(data[:-4]).to_bytes(4, "little")
+        return data
+
+    def kind(self, *, with_specials: bool) -> int:
+        assert intended("sync-devices")
+        assert intended("sync-hard-links")
+        kinds = [stat.S_IFREG] * 8 + [stat.S_IFDIR] * 5 + [stat.S_IFLNK] * 2
+        return self.rng.choice(kinds + [stat.S_IFIFO, stat.S_IFSOCK] * with_specials)
+
+    def populate(self, tree: Tree, directory: str, count: int, *, with_specials: bool) -> None:
+        # With filters, a wildcard matches one byte in rsync and one character in dfs.
+        names = NAMES if self.rules and intended("sync-multibyte-wildcards") else NAMES + UNICODE_NAMES
+        for name in self.rng.sample(names, count):
+            path = f"{directory}/{name}".removeprefix("/")
+            if path not in tree and path not in self.source:
+                tree[path] = self.node(self.kind(with_specials=with_specials))
+                if tree[path].kind == stat.S_IFDIR and path.count("/") < 2:
+                    self.populate(tree, path, self.rng.randint(0, 4), with_specials=with_specials)
+
+    def edited_copy(self) -> Tree:
+        rng, tree = self.rng, Tree()
+        with_specials = "D" in self.letters or not intended("sync-protected-entries")
+        has_directory_rule = any(pattern.endswith(("/", "***")) for pattern, _ in self.rules)
+        may_swap_directories = (self.deletes or not intended("sync-type-change")) and not (
+            has_directory_rule and intended("sync-excluded-target")
+        )
+        for path, node in sorted(self.source.items()):
+            parent = tree.get(path.rpartition("/")[0])
+            edit = rng.choice(("none", "none", "drop", "data", "hidden", "time", "mode", "owner", "new", "type"))
+            if path and (parent is None or parent.kind != stat.S_IFDIR or edit == "drop"):
+                continue
+            other = self.node(self.kind(with_specials=with_specials) if path and edit == "type" else node.kind)
+            if (other.kind == stat.S_IFDIR) != (node.kind == stat.S_IFDIR) and not may_swap_directories:
+                other = node
+            content = self.content(len(node.content)) if node.kind == stat.S_IFREG else other.content
+            edited = {
+                "data": node._replace(content=content, mtime_ms=other.mtime_ms),
+                "hidden": node._replace(content=content),  # only -c notices this edit of a file
+                "time": node._replace(mtime_ms=other.mtime_ms),
+                "mode": node._replace(mode=other.mode),
+                "owner": node._replace(uid=other.uid, gid=other.gid),
+                "new": other,
+                "type": other,
+            }.get(edit, node)
+            if with_specials or edited.kind not in (stat.S_IFIFO, stat.S_IFSOCK):
+                tree[path] = edited
+        for path in [path for path, node in tree.items() if node.kind == stat.S_IFDIR]:
+            self.populate(tree, path, rng.randint(0, 3), with_specials=with_specials)
+        return tree
+
+    def filter_options(self, directory: Path) -> list[str]:
+        """Return the rules as options, some of them in pattern files."""
+        options = []
+        for number, (pattern, is_included) in enumerate(self.rules):
+            option = "--include" if is_included else "--exclude"
+            if self.rng.random() < 0.25:
+                file = directory / f"patterns{number}"
+                file.write_bytes(self.rng.choice(("\n", "\r\n")).join(("# comment", "", pattern, "; a", "")).encode())
+                options.append(f"{option}-from={file}")
+            else:
+                options.append(f"{option}={pattern}")
+        return options
+
+    def comparable(self, tree: Tree, reference: Tree) -> Tree:
+        """Return the tree without the attributes that the flags do not preserve.
+
+        Those must still be left alone on entries that rsync did not copy.
+        """
+        assert intended("sync-default-flags")
+        result = {}
+        for path, node in tree.items():
+            old, new = self.target.get(path), reference.get(path)
+            is_kept = old is not None and new is not None and old[:2] == new[:2]
+            is_kept = is_kept and (node.kind != stat.S_IFREG or old.mtime_ms == new.mtime_ms)
+            result[path] = node._replace(
+                mode=node.mode if "p" in self.letters or is_kept else None,
+                uid=node.uid if "o" in self.letters or is_kept else None,
+                gid=node.gid if "g" in self.letters or is_kept else None,
+                # A directory that exists only in the target gets the current time when entries are deleted from it.
+                mtime_ms=node.mtime_ms
+                if node.kind == stat.S_IFREG or ("t" in self.letters and (node.mtime_ms or 0) < 16 * 10**11 + 1000)
+                else None,
+            )
+        return result
+
+
+def random_class(rng: random.Random) -> str:
+    members = [
+        f"[:{rng.choice(NAMED_CLASSES)}:]" if rng.random() < 0.3 else rng.choice(CLASS_MEMBERS)
+        for _ in range(rng.randint(1, 3))
+    ]
+    first = rng.choice(("", "", "]", "-")) or ("a" if members[0] in "!^" else "")
+    return f"[{rng.choice(('', '', '!', '^'))}{first}{''.join(members)}{rng.choice(('', '', '-'))}]"
+
+
+def random_rule(rng: random.Random) -> Rule:
+    """Return a rule whose brackets are closed and that has no doubled slash."""
+    assert intended("sync-malformed-patterns")
+    if rng.random() < 0.03:
+        return Rule("!", is_included=False)
+
+    def component() -> str:
+        draw = rng.random()
+        if draw < 0.2:
+            return random_class(rng) + rng.choice(("", "*", "*", "?"))
+        return rng.choice(NAMES if draw < 0.5 else WILDCARDS)
+
+    body = "/".join(component() for _ in range(rng.choice((1, 1, 1, 2, 2, 3))))
+    prefix, anchor, suffix = (
+        rng.choice(("",) * 6 + ("- ", "+ ")),
+        rng.choice(("", "", "", "/")),
+        rng.choice(("", "", "", "/")),
+    )
+    return Rule(prefix + anchor + body + suffix, is_included=rng.random() < 0.3)
+
+
+# --- trees on disk and in the cluster
+
+
+def write_local(root: Path, tree: Tree) -> None:
+    for path, node in sorted(tree.items()):
+        if node.kind == stat.S_IFDIR:
+            (root / path).mkdir()
+        elif node.kind == stat.S_IFREG:
+            (root / path).write_bytes(node.content)
+        elif node.kind == stat.S_IFLNK:
+            (root / path).symlink_to(os.fsdecode(node.content))
+        else:
+            os.mknod(root / path, node.kind)
+    for path, node in sorted(tree.items(), reverse=True):
+        os.chown(root / path, node.uid, node.gid, follow_symlinks=False)
+        if node.kind != stat.S_IFLNK:
+            (root / path).chmod(node.mode)
+        os.utime(root / path, ns=(node.mtime_ms * 10**6,) * 2, follow_symlinks=False)
+
+
+def read_local(root: Path) -> Tree:
+    tree = {}
+    pending = [root] if root.exists() else []
+    while pending:
+        path = pending.pop()
+        status = path.lstat()
+        kind, content = stat.S_IFMT(status.st_mode), b""
+        if kind == stat.S_IFDIR:
+            pending += path.iterdir()
+        elif kind in (stat.S_IFREG, stat.S_IFLNK):
+            content = path.read_bytes() if kind == stat.S_IFREG else os.readlink(bytes(path))  # noqa: PTH115
+        attributes = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid, status.st_mtime_ns // 10**6
+        tree["" if path == root else str(path.relative_to(root))] = Node(kind, content, *attributes)
+    return tree
+
+
+def write_remote(client: DfsClient, root: str, tree: Tree) -> None:
+    for path, node in sorted(tree.items()):
+        if node.kind == stat.S_IFDIR:
+            client.make_directory(f"{root}/{path}")
+        elif node.kind == stat.S_IFREG:
+            client.put(node.content, f"{root}/{path}")
+        elif node.kind == stat.S_IFLNK:
+            client.symlink(os.fsdecode(node.content), f"{root}/{path}")
+        else:
+            client.create_file(f"{root}/{path}", NewAttributes(mode=node.kind))
+    for path, node in tree.items():
+        attributes = NewAttributes(node.mode, node.uid, node.gid, node.mtime_ms * 1000)
+        client.set_attributes(f"{root}/{path}", attributes, follow_symlinks=False)
+
+
+def read_remote(client: DfsClient, root: str) -> Tree:
+    tree = {}
+    for path, status in [(root, client.stat(root)), *client.walk(root)] if client.exists(root) else []:
+        content = client.read_file(path)[1] if stat.S_ISREG(status.mode) else status.link
+        attributes = stat.S_IMODE(status.mode), status.uid, status.gid, status.mtime_ms
+        tree[path[len(root) + 1 :]] = Node(stat.S_IFMT(status.mode), content, *attributes)
+    return tree
+
+
+# --- the tests
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DfsClient]:
+    with MemoryCluster(tmp_path_factory.mktemp("cluster"), chunk_size=CHUNK_SIZE) as cluster, cluster.client() as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def owners(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[int, int]]:
+    """Return the owners and groups that this process can assign."""
+    uid, gid, probe = os.geteuid(), os.getegid(), tmp_path_factory.mktemp("owners")
+    found = [(uid, gid)]
+    for owner in [(1234, 1234), (uid, 4321), (4321, gid), *((uid, group) for group in os.getgroups()[:3])]:
+        with contextlib.suppress(OSError):
+            os.chown(probe, *owner)
+            found.append(owner)
+    return found
+
+
+@pytest.fixture
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("dfs.config.SYSTEM_CONFIG", tmp_path / "no-cluster.ini")
+    yield tmp_path
+    for path, _, _ in os.walk(tmp_path):  # let pytest remove the read-only directories
+        Path(path).chmod(0o700)
+
+
+def rsync(*arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["rsync", *arguments], capture_output=True, text=True, errors="replace", check=False)
+
+
+@pytest.mark.parametrize("direction", ["upload", "download"])
+@pytest.mark.parametrize("seed", seeds(40))
+def test_sync_matches_rsync(
+    client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
+) -> None:
+    case, remote = Case(seed, owners), f"/{direction}{seed}"
+    options = [*case.options, *case.filter_options(directory)]
+    write_local(directory / "source", case.source)
+    write_local(directory / "expected", case.target)
+    assert intended("sync-trailing-slash")
+    reference = rsync("-rlt", "--numeric-ids", *options, "source/", "expected")
+    assert reference.returncode in (0, 23), reference.stderr
+    expected = read_local(directory / "expected")
+
+    is_upload = direction == "upload"
+    write_remote(client, remote, case.target if is_upload else case.source)
+    write_local(directory / "actual", {} if is_upload else case.target)
+    operands = ["source", f"dfs:{remote}"] if is_upload else [f"dfs:{remote}", "actual"]
+    force = ["--force"] * (case.deletes and intended("sync-force"))
+
+    def sync(*extra: str) -> Result:
+        arguments = ["sync", *options, *force, *extra, *operands]
+        return CliRunner().invoke(cli, arguments, obj=Cli(client=client), catch_exceptions=False)
+
+    def read_target() -> Tree:
+        return read_remote(client, remote) if is_upload else read_local(directory / "actual")
+
+    assert intended("sync-output")
+    planned = sync("--dry-run", "--json")
+    assert read_target() == case.target, "a dry run changes nothing"
+    result = sync("--json")
+    assert bool(result.exit_code) == bool(reference.returncode), (options, result.output, reference.stderr)
+    actual, wanted = case.comparable(read_target(), expected), case.comparable(expected, expected)
+    differences = {
+        path: {"dfs": actual.get(path), "rsync": wanted.get(path), "before": case.target.get(path)}
+        for path in sorted(actual.keys() | wanted.keys())
+        if actual.get(path) != wanted.get(path)
+    }
+    assert not differences, options
+    for count in ("file_count", "removed_count", "size"):
+        assert json.loads(planned.stdout)[count] == json.loads(result.stdout)[count], "the dry run predicts the sync"
+    if not result.exit_code:
+        assert sync("--dry-run", "--quiet").stdout == "", "a second sync has nothing to do"
+
+
+@pytest.mark.parametrize("seed", seeds(10))
+def test_patterns_match_the_same_paths_as_in_rsync(directory: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    tree, level = {}, [""]  # whether each path is a directory
+    for count in (len(NAMES), 6, 3, 2):
+        paths = [f"{parent}{name}" for parent in level for name in rng.sample(NAMES, count)]
+        tree |= {path: rng.random() < 0.5 for path in paths}
+        level = [f"{path}/" for path in paths if tree[path]]
+    (directory / "tree").mkdir()
+    for path, is_directory in tree.items():
+        (Path.mkdir if is_directory else Path.touch)(directory / "tree" / path)
+    for _ in range(20):
+        typed = [random_rule(rng) for _ in range(rng.choice((1, 1, 2, 3)))]
+        options = [f"--{'include' if is_included else 'exclude'}={pattern}" for pattern, is_included in typed]
+        listed = rsync("-rn", "--out-format=>%n", *options, "tree/", "missing")
+        assert listed.returncode == 0, listed.stderr
+        expected = {line[1:].rstrip("/") for line in listed.stdout.splitlines() if line.startswith(">")} - {"."}
+        rules, included = Rules(typed), {""}
+        for path, is_directory in tree.items():
+            if path.rpartition("/")[0] in included and not rules.leaves_out(path, is_directory=is_directory):
+                included.add(path)
+        assert included - {""} == expected, options
