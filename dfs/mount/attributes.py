@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import time
 from typing import Final
 
@@ -11,23 +12,23 @@ from dfs import acl
 from dfs.client.attributes import kept_time_us
 from dfs.errors import LimitExceeded, NoAttribute
 from dfs.mount import protocol as k
-from dfs.mount.cluster import MountClient
+from dfs.mount.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
 from dfs.mount.device import STORED
-from dfs.mount.names import PERMISSIONS, Handler, Names, refusal, without_privileges
+from dfs.mount.names import PERMISSIONS, Handler, Names, refusal
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.open_files import OpenFiles
 from dfs.net.parts import SYSTEM_XATTRS, NewAttributes
 
 _OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
+_TRUSTED: Final = "trusted."  # namespace that is visible only with CAP_SYS_ADMIN
 _TIMES: Final = k.SET_MTIME | k.SET_MTIME_NOW
 
 
 class AttributeRequests:
     """Thread-safe. Each handler returns the body of its answer, or raises."""
 
-    def __init__(self, client: MountClient, nodes: Nodes, names: Names, files: OpenFiles) -> None:
-        self._client = client
+    def __init__(self, nodes: Nodes, names: Names, files: OpenFiles) -> None:
         self._nodes = nodes
         self._names = names
         self._files = files
@@ -42,23 +43,25 @@ class AttributeRequests:
     def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         node, wanted = self._nodes[header.node], k.SetAttributes(*body)
         if wanted.valid & k.SET_SIZE:
-            self._files.cut(node, wanted.size, wanted.handle if wanted.valid & k.SET_HANDLE else None)
             if wanted.valid & k.SET_KILL_SUIDGID:
-                self._files.drop_privileges(node)
+                self._files.drop_privileges(header, node)
+            self._files.cut(node, wanted.size, wanted.handle if wanted.valid & k.SET_HANDLE else None)
         if wanted.valid & (_OWNED | _TIMES):
-            new, content = self._new(node, wanted), node.content
-            if content is None or not content.keep(new):
-                self._change(node, new)
+            self._files.set_attributes(node, self._new(header, node, wanted))
+        if not wanted.valid and header.uid in (0, self._names.current(node).uid):
+            # chown(-1, -1). The kernel sends the same request before any user's write, so it cannot be refused.
+            self._files.drop_privileges(header, node)
         if wanted.valid & k.SET_ATIME:
             node.atime_ns = time.time_ns() if wanted.valid & k.SET_ATIME_NOW else wanted.atime_ns
         return (self._names.told(node),)
 
-    def _new(self, node: Node, wanted: k.SetAttributes) -> NewAttributes:
+    def _new(self, header: k.Header, node: Node, wanted: k.SetAttributes) -> NewAttributes:
         valid = wanted.valid
         mode = wanted.mode & PERMISSIONS if valid & k.SET_MODE else None
         if valid & (k.SET_UID | k.SET_GID) and mode is None:
-            present = node.content.present() if node.content is not None else None
-            mode = without_privileges((present or self._names.status(node)).mode)
+            status = self._names.current(node, is_fresh=True)
+            if (cleared := without_privileges(header, status)) != status.mode:
+                mode = cleared & PERMISSIONS
         mtime_us = time.time_ns() // 1000 if valid & k.SET_MTIME_NOW else kept_time_us(wanted.mtime_ns)
         return NewAttributes(
             mode=mode,
@@ -67,21 +70,7 @@ class AttributeRequests:
             mtime_us=mtime_us if valid & _TIMES else None,
         )
 
-    def _change(self, node: Node, new: NewAttributes) -> None:
-        asked_s = time.monotonic()
-        status = self._client.set_attributes(node.path(), new, follow_symlinks=False, inode=node.inode)
-        self._nodes.change(node, status, asked_s)
-
     # --- extended attributes --------------------------------------------------------------------------------
-
-    def _xattrs(self, node: Node) -> dict[str, bytes]:
-        if _is_deleted(node) or self._nodes.is_current(node.bare_s):
-            return {}
-        asked_s, path = time.monotonic(), node.path()
-        found = dict(self._client.xattrs(path))
-        if not found and asked_s > node.changed_s:
-            node.bare_s = asked_s
-        return found
 
     def _get_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, size = body
@@ -90,43 +79,61 @@ class AttributeRequests:
             return _sized(b"yes", size)
         if _is_hidden(name):
             raise refusal(errno.EOPNOTSUPP)
-        value = (self._names.node(header).acls if name in _ACLS else self._xattrs(self._nodes[header.node])).get(name)
+        node = self._names.node(header) if name in _ACLS else self._nodes[header.node]
+        value = (node.acls if name in _ACLS else self._names.xattrs(node)).get(name)
         if value is None:
             raise refusal(errno.ENODATA)
+        if name == acl.ACCESS:  # an uncommitted chmod has changed the mask
+            value = acl.with_mode(value, self._names.current(node).mode)
         return _sized(value, size)
 
     def _list_xattrs(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        names = self._xattrs(self._nodes[header.node])
-        return _sized(b"".join(os.fsencode(name) + b"\0" for name in names if not _is_hidden(name)), body[0])
+        names = [name for name in self._names.xattrs(self._nodes[header.node]) if not _is_hidden(name)]
+        public = [name for name in names if not name.startswith(_TRUSTED)]
+        if public != names and not has_capability(header, CAP_SYS_ADMIN):
+            names = public
+        return _sized(b"".join(os.fsencode(name) + b"\0" for name in names), body[0])
 
     def _set_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, value, flags = body
         if _is_hidden(name):
             raise refusal(errno.EOPNOTSUPP)
         node = self._nodes[header.node]
-        if _is_deleted(node):
-            raise refusal(errno.EOPNOTSUPP)
+        new = (
+            self._new_acl(header, value)
+            if name == acl.ACCESS
+            else NewAttributes(xattrs=((name, value),), xattr_flags=flags)
+        )
         try:
-            self._change(node, NewAttributes(xattrs=((name, value),), xattr_flags=flags))
+            if not self._files.set_attributes(node, new):
+                raise refusal(errno.EOPNOTSUPP)
         except LimitExceeded:
             raise refusal(errno.ENOSPC) from None  # as on a local disk; programs go on without the attribute
-        node.bare_s = 0.0
+        if new.xattrs:
+            node.bare_s = 0.0
         return ()
+
+    def _new_acl(self, header: k.Header, value: bytes) -> NewAttributes:
+        """Return the change that sets an access ACL. Like chmod, it clears setgid unless the caller is in the group."""
+        node = self._names.node(header)
+        status = self._names.current(node)
+        mode = status.mode
+        if mode & stat.S_ISGID and not may_keep_setgid(header, status.gid):
+            mode &= ~stat.S_ISGID
+        is_dirty = node.content is not None and node.content.present() is not None
+        if is_dirty and acl.is_plain(value) and acl.ACCESS not in node.acls:  # equivalent to chmod, which can be queued
+            return NewAttributes(mode=acl.mode_of(value, mode) & PERMISSIONS)
+        return NewAttributes(mode=None if mode == status.mode else mode & PERMISSIONS, xattrs=((acl.ACCESS, value),))
 
     def _remove_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        node = self._nodes[header.node]
-        if _is_deleted(node):
-            raise refusal(errno.ENODATA)
+        name = body[0]
         try:
-            self._change(node, NewAttributes(xattrs=((body[0], None),)))
+            is_removed = self._files.set_attributes(self._nodes[header.node], NewAttributes(xattrs=((name, None),)))
         except NoAttribute:
-            raise refusal(errno.ENODATA) from None
+            is_removed = False
+        if not is_removed and name not in _ACLS:  # removing an absent ACL succeeds
+            raise refusal(errno.ENODATA)
         return ()
-
-
-def _is_deleted(node: Node) -> bool:
-    """Whether a file lives on only because it is open; nobody keeps extended attributes for it."""
-    return node.content is not None and node.content.is_deleted
 
 
 def _is_hidden(name: str) -> bool:

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 
 from dfs.client.rpc.masters import Send
@@ -120,6 +120,16 @@ class CallNotes:
         """Note the calls that this thread makes in the block, and forget them at its end. `key` names its work. Gives
         the number of servers that began with it, as far as it `is_repeated`."""
         return _Work(self, key, is_repeated=is_repeated)
+
+    @contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """Do not record this thread's calls in the block. For idempotent calls that a successor derives from the state
+        of a file: it might skip one, and then mistake its record for that of a later call on the same path."""
+        work, self._here.work = getattr(self._here, "work", None), None
+        try:
+            yield
+        finally:
+            self._here.work = work
 
     def begin(self, work: _Work) -> _Work | None:
         """Let the calls of this thread be those of `work`; return whose they were before."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Self, TypeVar
 
@@ -24,8 +25,9 @@ from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.mount.calls import CallNotes
-from dfs.mount.changes import Changes, Part, Region, close_ones
+from dfs.mount.changes import Changes, Part, Range, Region, close_ones
 from dfs.mount.protocol import Attributes
+from dfs.mount.truncation import Erase, Extent, Layout, resolve
 from dfs.net import messages as m
 from dfs.net.blocking import expect
 from dfs.net.parts import HOLE_NUMBER, FileStatus, Kind, NewAttributes, NewChunk, NewExtent
@@ -67,6 +69,10 @@ def is_growing(listed: FileStatus) -> bool:
 def status_of(reader: DfsFile) -> FileStatus:
     """Return the status of a file as it was opened; one with records in an open tail is known to grow."""
     return growing(reader.status) if reader._sealed_size < reader.size else reader.status
+
+
+def _extents_of(reply: m.LocateReply) -> tuple[Extent, ...]:
+    return tuple(Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in reply.extents)
 
 
 class Committed(NamedTuple):
@@ -133,6 +139,23 @@ class MountClient(DfsClient):
             return growing(told(self._download.status(path), path))
         return told(reply.status, path)
 
+    def layout(self, path: str) -> Layout | None:
+        """Return the extents of a file, or None if it has an open tail or more extents than fit in one reply."""
+        reply = self._ask(m.Locate(path, 0, takes_inline=True, knows_holes=True), m.LocateReply)
+        return None if reply.has_more or reply.tail else Layout(told(reply.status, path), _extents_of(reply))
+
+    def _sealed_layout(self, path: str) -> Layout:
+        """Return all extents of a file, without an open tail. Raise `Conflict` if the file changes meanwhile."""
+        extents: list[Extent] = []
+        version = 0
+        while True:
+            locate = m.Locate(path, len(extents), version, takes_inline=True, knows_holes=True)
+            reply = self._ask(locate, m.LocateReply)
+            extents += _extents_of(reply)
+            version = reply.status.version
+            if not reply.has_more:
+                return Layout(told(reply.status, path), tuple(extents))
+
     def changes_since(self, feed: int, after: int, wait_ms: int, timeout_s: float) -> m.FollowChangesReply:
         """Wait for changes that others make after the change number `after` of a feed."""
         message = m.FollowChanges(feed, after, self._calls.session_id, wait_ms)
@@ -168,6 +191,8 @@ class MountClient(DfsClient):
         mtime_us: int,
         chunk_size: int,
         tried_size: int = 0,
+        emptied: Layout | None = None,
+        is_cut_refused: bool = False,
     ) -> Committed:
         """Store changes of the file whose status was `before`, and commit them with new attributes.
 
@@ -175,6 +200,9 @@ class MountClient(DfsClient):
         another file is at the path, or none. A whole new content is committed at once. `tried_size`: the largest
         that earlier tries would have given to the file, which failed and may have got there all the same, or half: it
         must be cut again where its program has cut it since.
+
+        `emptied`: the version that the changes truncated to size 0; data stored since then is kept. `is_cut_refused`:
+        the program got an error for the truncation, which therefore applies only if the file is unchanged.
         """
         try:
             again = [] if self._notes is None else self._notes.again  # then an earlier server has looked
@@ -184,16 +212,23 @@ class MountClient(DfsClient):
             is_cut = changes.kept < before.size
             is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in again)
             done = Committed(before, is_alone=True)
-            if not changes.kept:
-                try:
-                    whole = replace(new, mtime_us=mtime_us if new.mtime_us is None else new.mtime_us)
-                    return self._replace(path, before, changes, whole, chunk_size)
-                except errors.Conflict:
-                    if is_cut:
-                        raise
-                done = Committed(self._same(before, self.look(path)), is_alone=False)  # others began it, too
-            elif is_cut:
-                done = Committed(self._cut(path, before, changes.kept), is_alone=False)
+            whole = replace(new, mtime_us=mtime_us if new.mtime_us is None else new.mtime_us)
+            is_forced = is_cut and emptied is None and not is_cut_refused
+            tries = CONFLICTS_MAX if is_forced else 1
+            try:
+                if not changes.kept:
+                    return self._replace(path, before, changes.regions(), whole, chunk_size, tries)
+                if is_cut:
+                    done = Committed(self._cut(path, before, changes.kept, tries), is_alone=False)
+            except errors.Conflict:
+                if is_forced:
+                    raise
+                done = Committed(self._same(before, self.look(path)), is_alone=False)  # another client wrote first
+                if emptied is not None and not changes.kept:
+                    status, is_complete = self._truncate_late(path, emptied, changes, whole, chunk_size)
+                    done = Committed(status, is_alone=False)
+                    if is_complete:
+                        return done
             for regions in close_ones(changes.regions()):
                 done = self._write_regions(path, done, regions, changes.kept, chunk_size)
             if new != NewAttributes():
@@ -203,12 +238,50 @@ class MountClient(DfsClient):
         except errors.NotFound:
             raise errors.Conflict(f"{path!r} was deleted or renamed by somebody while it was written here") from None
 
+    def _truncate_late(
+        self, path: str, emptied: Layout, changes: Changes, new: NewAttributes, chunk_size: int
+    ) -> tuple[FileStatus, bool]:
+        """Remove the bytes of `emptied` from a file that another client has changed since.
+
+        Return the new status, and whether `changes` and `new` were committed in the same step.
+        """
+        for _ in range(CONFLICTS_MAX):
+            try:
+                now = self._sealed_layout(path)
+                status, plan = self._same(emptied.status, now.status), resolve(emptied, now)
+                if isinstance(plan, Erase):
+                    return self._erase(path, status, plan), False
+                appended = self._read_regions(path, status, plan.appended, changes.size, chunk_size)
+                regions = itertools.chain(changes.regions(), appended)
+                return self._replace(path, status, regions, new, chunk_size, tries=1).status, True
+            except errors.Conflict:
+                self._same(emptied.status, self.look(path))
+        raise errors.Conflict(f"{path!r} changes too often to be truncated")
+
+    def _erase(self, path: str, status: FileStatus, plan: Erase) -> FileStatus:
+        """Apply `plan` to the version of `status`; raise `Conflict` if the file has another one."""
+        with contextlib.nullcontext() if self._notes is None else self._notes.unrecorded():
+            for offset, length in plan.holes:
+                status = self.punch_hole(path, offset, length, version=status.version)
+            return self._cut(path, status, plan.size, tries=1) if plan.size < status.size else status
+
+    def _read_regions(
+        self, path: str, status: FileStatus, source: Range, target: int, chunk_size: int
+    ) -> Iterator[Region]:
+        """Yield a range of the version of `status`, one chunk at a time, as regions that start at offset `target`."""
+        file, (start, length) = self.open(path), source
+        if file.version != status.version:
+            raise errors.Conflict(f"{path!r} changed while it was being truncated")
+        for done in range(0, length, chunk_size):
+            data = file.read_at(start + done, min(chunk_size, length - done))
+            yield Region(target + done, [Part(target + done, len(data), memoryview(data))])
+
     def _replace(
-        self, path: str, before: FileStatus, changes: Changes, new: NewAttributes, chunk_size: int
+        self, path: str, before: FileStatus, regions: Iterable[Region], new: NewAttributes, chunk_size: int, tries: int
     ) -> Committed:
-        """Give a file a whole new content. One that was empty must still be so (`Conflict`)."""
+        """Replace the content of a file with contiguous regions, atomically."""
         stored = _Stored([], [])
-        for region in changes.regions():
+        for region in regions:
             self._store(stored, path, region.parts, before.replication, chunk_size)
         chunks, extents = tuple(stored.chunks), tuple(stored.extents)
 
@@ -218,7 +291,7 @@ class MountClient(DfsClient):
             )
             return self._change(lambda call: replace(message, call=call), m.StatReply).status
 
-        return self._commit(path, before, commit, tries=CONFLICTS_MAX if before.size else 1)
+        return self._commit(path, before, commit, tries)
 
     def _write_regions(
         self, path: str, done: Committed, regions: list[Region], kept: int, chunk_size: int

@@ -6,6 +6,10 @@ is tried again, and is an error of the next `close` or `fsync`.
 
 What is appended (O_APPEND) waits apart: where it goes is decided by the masters, so that appenders on many machines
 lose nothing. Only one kind waits at a time.
+
+Changes take effect in program order. Mode, owner and mtime are queued behind dirty data (`set_attributes`). A change
+that cannot be queued commits the queue first. A truncation that removes stored bytes is committed at once, unless it
+empties the file and the removed extents are known (dfs.mount.truncation).
 """
 
 from __future__ import annotations
@@ -21,8 +25,9 @@ from typing import Final
 
 from msgspec import structs
 
+from dfs import acl
 from dfs.client.open_file import DfsFile, bytes_at_hand
-from dfs.errors import Conflict, DfsError, DiskFull
+from dfs.errors import Conflict, DfsError, DiskFull, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.appenders import Appenders
 from dfs.mount.changes import Changes, Range
@@ -31,10 +36,14 @@ from dfs.mount.moved import MOVED, MovedFiles
 from dfs.mount.nodes import ANSWER_AGE_MAX_S, HERE, NO_MARK, Mark, Node, Nodes, mark_of
 from dfs.mount.notes import FileState, FoundFile, Notes
 from dfs.mount.protocol import WRITE_SIZE_MAX
-from dfs.net.parts import FileStatus, NewAttributes
+from dfs.mount.truncation import Layout
+from dfs.net.parts import TIME_NOW, FileStatus, NewAttributes
 from dfs.net.stream import BufferPool
 
 COMMIT_AFTER_S: Final = 5.0  # since the first change that waits
+MTIME_ERROR_MAX_S: Final = 1.0  # a smaller gap between the last write and the stored mtime is not worth another commit
+CAPABILITY: Final = "security.capability"
+ACCESS_XATTRS: Final = (acl.ACCESS, CAPABILITY)  # grant access, so they must not overtake queued changes
 APPENDED_SIZE_MAX: Final = 1024 * 1024  # bytes that wait to be appended
 BLOCK_SIZE: Final = 512 * 1024  # of a log of which the kernel keeps no pages, fetched at once for small reads
 READS_KEPT: Final = 8  # buffers of answers that are used again: the kernel reads ahead by two for each file
@@ -123,6 +132,9 @@ class Content:
         self.has_failed = False  # the last commit did
         self.is_heard = False  # and a program was told, which has changed nothing since
         self._tried_size = 0  # as for `MountClient.apply`
+        self._emptied: Layout | None = None  # likewise
+        self._is_cut_refused = False  # likewise
+        self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
         self.losses: tuple[DfsError, ...] = ()  # why it is not known whether something was appended; each handle tells
         self.name_changes = 0  # so often the file may have got another name
         self._is_deleted = False
@@ -145,6 +157,8 @@ class Content:
             self._located,
             self._record,
             self._tried_size,
+            self._emptied,
+            self._is_cut_refused,
         )
 
     def resume(self, found: FoundFile) -> None:
@@ -152,7 +166,7 @@ class Content:
         state = found.state
         self._older, self._new, self._mtime_us = state.status, state.new, state.mtime_us
         self._is_deleted, self._located, self._record = state.is_deleted, state.located, state.record
-        self._tried_size = state.tried_size
+        self._tried_size, self._emptied, self._is_cut_refused = state.tried_size, state.emptied, state.is_cut_refused
         if state.located:
             self._reader = self._client.reopen(state.located)
         self._frozen, self._changes = found.sending, found.changes
@@ -362,16 +376,57 @@ class Content:
                 self._freeze()
         self._background.submit(self._quietly, self._send)
 
-    def truncate(self, size: int) -> None:
-        """Cut the file, or make it longer with zeros. It was changed now, also if it has that size already."""
+    def truncate(self, size: int, layout: Layout | None = None) -> None:
+        """Cut the file, or make it longer with zeros. It was changed now, also if it has that size already.
+
+        `layout`: the current version, fetched for this call. It allows a truncation to size 0 to be delayed.
+        """
         self._commit_appended()
         with self._lock:
+            is_delayed = not size and layout is not None and self._rebase(layout)
+            first = self._frozen or self._changes
+            is_retry = self._emptied is None and size <= first.kept < self._older.size
+            is_due = (size < self._changes.kept or is_retry) and not is_delayed and not self._is_deleted
+            if is_due and self._is_cut_refused:
+                self._is_cut_refused = False
+                self._noted.note()
             if size == self._changes.size:
                 self._keep(NewAttributes(mtime_us=time.time_ns() // 1000))
-                return
-            self._changes.truncate(size)
-            self._noted.cut(size)
-            self._note_change()
+            else:
+                self._changes.truncate(size)
+                self._noted.cut(size)
+                self._note_change()
+        if is_due:
+            self._commit_cut()
+
+    def _rebase(self, layout: Layout) -> bool:
+        """Discard dirty data and continue from the version that is about to be emptied. Return False if a commit may be
+        in flight, or `layout` is outdated. The lock is held."""
+        if self._frozen is not None or self._tried_size or self._appended or self._is_deleted:
+            return False
+        status = layout.status
+        if mark_of(status) < mark_of(self._older):
+            return False
+        was_dirty = self._changes.is_changed
+        if mark_of(status) > mark_of(self._older) or status.ctime_us > self._older.ctime_us:
+            self._older = status
+        self._changes, self._reader = Changes(status.size), None
+        self._emptied, self._is_cut_refused = layout if status.size else None, False
+        self._noted.note_again()
+        if was_dirty:
+            self._noted.replace(self._changes)
+            self._count()
+        return True
+
+    def _commit_cut(self) -> None:
+        """Commit a truncation. If that fails, a retry must not erase what other clients have written meanwhile."""
+        try:
+            self.commit()
+        except DfsError:
+            with self._lock:
+                self._is_cut_refused = self._changes.is_changed or self._frozen is not None
+                self._noted.note()
+            raise
 
     def append(self, data: memoryview, request: int = 0) -> None:
         """Take bytes that go to the end of the file, wherever that is when they get there; never torn apart.
@@ -393,6 +448,31 @@ class Content:
                     self._note_change()
                     return
             self.commit()
+
+    def set_attributes(self, new: NewAttributes) -> bool:
+        """Change attributes, ordered after all earlier changes. Return False if the file is deleted and `new` has
+        extended attributes, which such a file cannot keep."""
+        if not new.xattrs and self.keep(new):
+            return True
+        with self._sending:
+            if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
+                self.commit()
+            self._at_its_path(lambda: self._send_attributes(new))
+            self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
+            return not self._is_deleted or (not new.xattrs and self.keep(new))
+
+    def _send_attributes(self, new: NewAttributes) -> None:
+        path, asked_s = self._node.path(), time.monotonic()
+        status = self._client.set_attributes(path, new, follow_symlinks=False, inode=self._older.inode)
+        self._nodes.change(self._node, status, asked_s)
+
+    def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:
+        """Remove the file capabilities, if there are any. `xattrs` returns the extended attributes of a node."""
+        if self.may_have_capability:
+            with suppress(NoAttribute, *MOVED):
+                if CAPABILITY in xattrs(self._node):
+                    self.set_attributes(NewAttributes(xattrs=((CAPABILITY, None),)))
+            self.may_have_capability = False
 
     def keep(self, new: NewAttributes) -> bool:
         """Take attributes that go with the next commit; return False when none is to come. A deleted file has them."""
@@ -429,9 +509,9 @@ class Content:
     # --- committing -----------------------------------------------------------------------------------------
 
     def is_due(self, now_s: float) -> bool:
-        """Whether changes have waited for long. An emptied file waits on: nobody should meet it empty."""
+        """Whether changes have waited for long."""
         is_old = bool(self._changed_s) and now_s - self._changed_s >= COMMIT_AFTER_S
-        return is_old and self.has_bytes and not self._is_deleted
+        return is_old and self.needs_commit
 
     @property
     def has_bytes(self) -> bool:
@@ -475,11 +555,13 @@ class Content:
         new = self._new
         if new != NOTHING_NEW:  # they came while the rest was sent
             path, inode, asked_s = self._node.path(), self._older.inode, time.monotonic()
-            status = self._client.set_attributes(path, new, follow_symlinks=False, inode=inode)
+            with self._calls.unrecorded():
+                status = self._client.set_attributes(path, new, follow_symlinks=False, inode=inode)
             self._nodes.change(self._node, status, asked_s)
             with self._lock:
                 self._new = NOTHING_NEW if self._new is new else self._new
-                self._mtime_us = self._mtime_us if self._is_waiting else 0
+                if not self._is_waiting:
+                    self._mtime_us, self._changed_s = 0, 0.0
                 self._noted.settle()
             self.see(status)
 
@@ -533,6 +615,8 @@ class Content:
                 mtime_us=self._mtime_us,
                 chunk_size=self._chunk_size,
                 tried_size=self._tried_size,
+                emptied=self._emptied,
+                is_cut_refused=self._is_cut_refused,
             )
         except BaseException:
             with self._lock:
@@ -542,8 +626,12 @@ class Content:
             raise
         with self._lock:
             self._frozen, self.has_failed = None, False
-            self._tried_size = 0
-            self._new = NOTHING_NEW if self._new is new and not is_repeated else self._new  # later ones still wait
+            self._tried_size, self._emptied, self._is_cut_refused = 0, None, False
+            has_more = self._changes.is_changed or self._appended  # their commit would overwrite the mtime
+            left = NewAttributes(mtime_us=new.mtime_us) if has_more else NOTHING_NEW
+            self._new = left if self._new is new and not is_repeated else self._new  # later ones still wait
+            if done.is_alone and new.mtime_us is None:
+                self._keep_write_time(done.status, asked_s)
             if self._new != NOTHING_NEW:
                 self._changed_s = self._changed_s or time.monotonic()
             before, after = mark_of(self._older), mark_of(done.status) if done.is_alone else NO_MARK
@@ -553,6 +641,13 @@ class Content:
             self._see(done.status)
             self._noted.settle()
         self._nodes.hear(self._node, done.status, asked_s, is_change=True)
+
+    def _keep_write_time(self, committed: FileStatus, asked_s: float) -> None:
+        """Queue the time of the last write if a commit that began much later stamped the file; the lock is held."""
+        is_late = time.time() - (time.monotonic() - asked_s) - self._mtime_us / 1e6 > MTIME_ERROR_MAX_S
+        is_last = not self._changes.is_changed and not self._appended and self._new.mtime_us is None
+        if is_late and is_last and 0 < self._mtime_us < committed.mtime_us:
+            self._keep(NewAttributes(mtime_us=self._mtime_us))
 
     def _give_up_sending(self, frozen: Changes) -> None:
         """Let what could not be committed wait with what came later; the lock is held."""
@@ -577,9 +672,11 @@ class Content:
             self._append_once(data)
 
     def _append_once(self, data: bytes) -> None:
+        asked_s = time.monotonic()
+        is_record = self._record is not None or self._appenders.is_for(self._older, len(data))
         try:
             path = self._node.path()
-            if self._record is not None or self._appenders.is_for(self._older, len(data)):
+            if is_record:
                 status = self._append_record(path, data)
             else:
                 status = self._client.append_to(path, self._older.inode, data)
@@ -597,10 +694,28 @@ class Content:
             raise
         with self._lock:
             del self._appended[: len(data)]
+            if is_record:
+                self._node.appended_us = self._mtime_us
+            elif status.size == self._older.size + len(data):
+                self._keep_write_time(status, asked_s)
             self._changed_s = time.monotonic() if self._is_waiting else 0.0
             self._node.told_mark = NO_MARK  # others may have appended, too
             self._see(status)
             self._noted.settle(keeps_lines=True)
+        if is_record:
+            self._touch(path)
+
+    def _touch(self, path: str) -> None:
+        """Update the mtime of a file with an open tail, whose records the masters do not see. Rate-limited.
+
+        An explicit time would seal the tail, so the masters use their own clock.
+        """
+        now_s = time.monotonic()
+        if now_s - self._node.touched_s >= MTIME_ERROR_MAX_S and self._new.mtime_us is None:
+            self._node.touched_s = now_s
+            with suppress(DfsError), self._calls.unrecorded():  # the record is stored; sealing sets the mtime, too
+                new = NewAttributes(mtime_us=TIME_NOW)
+                self._client.set_attributes(path, new, follow_symlinks=False, inode=self._older.inode)
 
     def _append_record(self, path: str, data: bytes) -> FileStatus:
         """Append to the tail of a file; an earlier server may have done it."""

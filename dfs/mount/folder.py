@@ -85,7 +85,7 @@ class Folder:
         self._feed = ChangeFeed(client, self._nodes, notify)
         if k.Feature.HAS_EXPIRE_ONLY in features:
             self._feed.start()
-        attributes = AttributeRequests(client, self._nodes, names, self._files)
+        attributes = AttributeRequests(self._nodes, names, self._files)
         self.handlers: dict[type[k.Body], Handler] = {**names.handlers, **self._files.handlers, **attributes.handlers}
         self._locks = LockRequests(client.lock_holder, self._nodes, notify, self.handlers, self._files.lock)
         self.handlers |= self._locks.handlers

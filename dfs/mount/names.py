@@ -74,6 +74,11 @@ class Names:
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
         node.is_told = True
         found = attributes_of(present or status, status.inode if not node.salt else node.shown_inode(status.inode))
+        if present is None and isinstance(status, GrowingStatus) and node.appended_us > status.mtime_us:
+            appended_ns = node.appended_us * 1000  # the masters lag by up to `MTIME_ERROR_MAX_S`
+            found = found._replace(
+                atime_ns=appended_ns, mtime_ns=appended_ns, ctime_ns=max(found.ctime_ns, appended_ns)
+            )
         if node.atime_ns is not None:
             found = found._replace(atime_ns=node.atime_ns)
         if node.parent is None and not node.place and node.id != k.ROOT:
@@ -178,15 +183,34 @@ class Names:
 
     def told(self, node: Node) -> bytes:
         """Return the body that tells a node's attributes."""
+        status, asked_s = self._known_status(node)
+        return k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
+
+    def _known_status(self, node: Node, *, is_fresh: bool = False) -> tuple[FileStatus, float]:
+        """Return the committed status of a node and when it was requested. `is_fresh` bypasses the cache."""
         content = node.content
         if content is not None and content.present() is not None:
-            status, asked_s = content.status, 0.0
-        elif (known := self._nodes.known(node)) is not None and not isinstance(known[0], GrowingStatus):
-            status, asked_s = known
-        else:
-            asked_s = time.monotonic()
-            status = self.status(node) if content is None else self._open_status(node, content)
-        return k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
+            return content.status, 0.0
+        known = None if is_fresh else self._nodes.known(node)
+        if known is not None and not isinstance(known[0], GrowingStatus):
+            return known
+        asked_s = time.monotonic()
+        return self.status(node) if content is None else self._open_status(node, content), asked_s
+
+    def current(self, node: Node, *, is_fresh: bool = False) -> FileStatus:
+        """Return the status of a node, including uncommitted changes. `is_fresh` bypasses the cache."""
+        present = node.content.present() if node.content is not None else None
+        return present or self._known_status(node, is_fresh=is_fresh)[0]
+
+    def xattrs(self, node: Node) -> dict[str, bytes]:
+        """Return the extended attributes of a node. A deleted file has none."""
+        if (node.content is not None and node.content.is_deleted) or self._nodes.is_current(node.bare_s):
+            return {}
+        asked_s, path = time.monotonic(), node.path()
+        found = dict(self._client.xattrs(path))
+        if not found and asked_s > node.changed_s:
+            node.bare_s = asked_s
+        return found
 
     def _open_status(self, node: Node, content: Content) -> FileStatus:
         """Ask for the status of an open file; one whose name somebody else took is as it was."""
@@ -292,14 +316,6 @@ class Names:
             if moved is not None:
                 self._nodes.hear(moved, status, asked_s, is_change=True)
         return ()
-
-
-def without_privileges(mode: int) -> int:
-    """Return the mode of what is no directory after somebody changed it: it runs as its owner no more, nor as its
-    group."""
-    if stat.S_ISDIR(mode):
-        return mode & PERMISSIONS
-    return mode & PERMISSIONS & ~stat.S_ISUID & ~(stat.S_ISGID if mode & stat.S_IXGRP else 0)
 
 
 def before(name: str) -> str:

@@ -71,6 +71,7 @@ class Node:
     __slots__ = (
         "absent",
         "acls",
+        "appended_us",
         "asked_name",
         "asked_run",
         "asked_s",
@@ -103,6 +104,7 @@ class Node:
         "salt",
         "seen",
         "told_mark",
+        "touched_s",
     )
 
     def __init__(self, number: int, parent: Node | None, name: str, status: FileStatus) -> None:
@@ -125,6 +127,8 @@ class Node:
         self.is_paged = False  # whether it may have any: somebody has opened the file for reading
         self.acls: dict[str, bytes] = NO_ACLS  # extended attributes of the system, told with the status
         self.atime_ns: int | None = None  # as a program has set it; the cluster keeps none
+        self.appended_us = 0  # when this mount last appended a record to the open tail
+        self.touched_s = -math.inf  # when it last updated the mtime on the masters for such a record
         self.listing: Listing | None = None
         self.changes = 0  # of its entries, made here: what was asked for before one is not current
         self.changed_s = 0.0  # when the last change of its own status was done, likewise

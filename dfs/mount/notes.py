@@ -19,6 +19,7 @@ from dfs.mount import protocol as k
 from dfs.mount.calls import COMMIT, CallNotes
 from dfs.mount.changes import Changes
 from dfs.mount.records import Record, Records, make_memory
+from dfs.mount.truncation import Layout
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
 # Kinds of records; those of the calls are 1 and 2. The key is a node, or the number of a handle.
@@ -76,7 +77,7 @@ class HandleNote(msgspec.Struct, array_like=True):
 
 class FileState(msgspec.Struct, array_like=True):
     """`located`: where the bytes of a deleted file are. `record`: name and number of the record that is being appended
-    to the tail of a file. `tried_size`: as for `MountClient.apply`."""
+    to the tail of a file. `tried_size`, `emptied`, `is_cut_refused`: as for `MountClient.apply`."""
 
     status: FileStatus
     new: NewAttributes
@@ -85,6 +86,8 @@ class FileState(msgspec.Struct, array_like=True):
     located: bytes = b""
     record: tuple[bytes, int] | None = None
     tried_size: int = 0
+    emptied: Layout | None = None
+    is_cut_refused: bool = False
 
 
 class FoundFile(NamedTuple):

@@ -25,7 +25,8 @@ from dfs.mount.appenders import Appenders
 from dfs.mount.calls import COMMIT
 from dfs.mount.cluster import DEVICE_XATTR, MountClient, is_growing, status_of
 from dfs.mount.content import Content, Memory
-from dfs.mount.moved import MovedFiles
+from dfs.mount.credentials import CAP_FSETID, SET_IDS, has_capability, without_privileges
+from dfs.mount.moved import MOVED, MovedFiles
 from dfs.mount.names import (
     DEVICES,
     FOLLOWED_VALID_S,
@@ -34,10 +35,10 @@ from dfs.mount.names import (
     Names,
     check_length,
     refusal,
-    without_privileges,
 )
 from dfs.mount.nodes import NO_MARK, Listing, Mark, Node, Nodes, mark_of
 from dfs.mount.notes import FoundFile, HandleNote, Notes
+from dfs.mount.truncation import Layout
 from dfs.net.parts import FileStatus, NewAttributes
 
 COMMITTERS: Final = 4  # threads that commit while programs write on
@@ -340,7 +341,11 @@ class OpenFiles:
         is_written = flags & os.O_ACCMODE == os.O_WRONLY
         if node.salt and flags & os.O_ACCMODE != os.O_RDONLY:
             raise refusal(errno.EROFS)  # it is in a snapshot; `close` would be a late moment to hear of that
-        if is_written and flags & os.O_APPEND and not flags & os.O_TRUNC:
+        is_created, layout = status is not None, None
+        if flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY:  # else no data follows, so there is no delay
+            layout = self._layout(node)
+            status = None if layout is None else layout.status
+        elif is_written and flags & os.O_APPEND:
             status = status or node.last_status  # the masters know where the end is
         content, mark = self._use(node, status, is_read=not is_written)
         try:
@@ -350,10 +355,11 @@ class OpenFiles:
             content.is_appended |= bool(flags & os.O_APPEND)
             if mark not in (NO_MARK, node.told_mark):  # the kernel must ask for the size before it reads
                 self._ask(node)
-            if flags & os.O_TRUNC:
-                content.truncate(0)
+            content.may_have_capability = not is_created
             if open_flags & k.OPEN_KILL_SUIDGID:
-                self.drop_privileges(node)
+                self.drop_privileges(header, node)
+            if flags & os.O_TRUNC:
+                content.truncate(0, layout)
         except BaseException:
             self._leave(node, content)
             raise
@@ -372,6 +378,15 @@ class OpenFiles:
         place = self._notes.note_handle(number, header.unique, HandleNote(node.id, flags, content.status))
         self._files[number] = _OpenFile(node, content, flags, place, NO_MARK if is_cached else mark)
         return k.opened(number, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
+
+    def _layout(self, node: Node) -> Layout | None:
+        """Return the extents of a file that is about to be emptied, or None if one request cannot provide them."""
+        with contextlib.suppress(*MOVED):
+            asked_s, layout = time.monotonic(), self._client.layout(node.path())
+            if layout is not None and layout.status.inode == node.inode:
+                self._nodes.hear(node, layout.status, asked_s)
+                return layout
+        return None
 
     def lock(self, number: int, node: Node) -> None:
         """Hear that a program is about to lock a file through a handle, and then to read what others wrote."""
@@ -517,26 +532,42 @@ class OpenFiles:
     def _write(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         number, offset, data, write_flags, flags = body  # `flags` of now: programs may change them
         file, request = self._file(number), header.unique & ~k.REPEATED
+        if write_flags & k.WRITE_KILL_SUIDGID:
+            self.drop_privileges(header, file.node)
+        if file.is_direct and not write_flags & k.WRITE_FROM_CACHE:  # the kernel does this for buffered writes only
+            file.content.drop_capability(self._names.xattrs)
         if not file.is_appending or not flags & os.O_APPEND or write_flags & k.WRITE_FROM_CACHE:
             file.content.write(offset, data)
         elif request == header.unique or request not in self._notes.appended:  # else an earlier server took it
             file.content.append(data, request)
-        if write_flags & k.WRITE_KILL_SUIDGID:
-            self.drop_privileges(file.node)
         if flags & os.O_DSYNC:  # the kernel asks for no `fsync` where it keeps no pages
             file.commit()
         return (k.written(len(data)),)
 
-    def drop_privileges(self, node: Node) -> None:
-        """Let a file that somebody else has changed run as its owner no more."""
+    def set_attributes(self, node: Node, new: NewAttributes) -> bool:
+        """Change the attributes of any node, in order with its other changes; return as `Content.set_attributes`."""
+        if (content := node.content) is not None:
+            return content.set_attributes(new)
+        asked_s = time.monotonic()
+        status = self._client.set_attributes(node.path(), new, follow_symlinks=False, inode=node.inode)
+        self._nodes.change(node, status, asked_s)
+        return True
+
+    def drop_privileges(self, caller: k.Header, node: Node, *, unless_capable: bool = False) -> None:
+        """Clear the set-id bits of a file before `caller` changes its data.
+
+        `unless_capable`: the kernel has not checked for CAP_FSETID, which preserves them.
+        """
         content = node.content
-        mode = (self._names.status(node) if content is None else content.present() or content.status).mode
-        if without_privileges(mode) == mode & PERMISSIONS:
+        status = self._names.status(node) if content is None else content.present() or content.status
+        if not status.mode & SET_IDS or (unless_capable and has_capability(caller, CAP_FSETID)):
             return
-        new, asked_s = NewAttributes(mode=without_privileges(mode)), time.monotonic()
-        if content is None or not content.keep(new):  # what was changed is committed already
-            status = self._client.set_attributes(node.path(), new, follow_symlinks=False, inode=node.inode)
-            self._nodes.change(node, status, asked_s)
+        if (mode := without_privileges(caller, status)) != status.mode:
+            with self._notes.calls.unrecorded():
+                self.set_attributes(node, NewAttributes(mode=mode & PERMISSIONS))
+            self._notify(k.invalidate_inode(node.id, with_pages=False))
+            if content is not None:
+                content.commit()  # the new data must never be stored under the old mode
 
     def _flush(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Commit what waits. `echo x > f` closes a descriptor before it writes: an emptied file waits for that."""
@@ -569,24 +600,25 @@ class OpenFiles:
         for content in tuple(self._contents):
             content.commit()
 
-    def _allocate(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+    def _allocate(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Make a file longer, or give the space of a range back."""
         number, offset, length, mode = body
         file = self._present(number)
         size = file.content.size
-        if mode == PUNCH_HOLE | KEEP_SIZE and not file.content.is_deleted:
+        if mode and (mode != PUNCH_HOLE | KEEP_SIZE or file.content.is_deleted):
+            raise refusal(errno.EOPNOTSUPP)
+        self.drop_privileges(header, file.node, unless_capable=True)
+        if mode:
             file.content.commit()
             if offset < size:
                 hole, asked_s = min(length, size - offset), time.monotonic()
                 status = self._client.free_range(file.node.path(), file.content.status, offset, hole)
                 self._nodes.change(file.node, status, asked_s)
-        elif mode:
-            raise refusal(errno.EOPNOTSUPP)
         elif offset + length > size:
             file.content.truncate(offset + length)
         return ()
 
-    def _copy(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+    def _copy(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Add a whole file at the end of another one, as `cp` does, which moves no byte; the kernel copies all else."""
         number, offset, _, target_number, target_offset, length, _ = body
         for handle in number, target_number:
@@ -600,6 +632,7 @@ class OpenFiles:
             or source.node is target.node
         ):
             raise refusal(errno.EOPNOTSUPP)
+        self.drop_privileges(header, target.node, unless_capable=True)
         try:
             status = self._client.concat(target.node.path(), [source.node.path()], keep_sources=True)
         except errors.DfsError as error:
@@ -621,7 +654,8 @@ class OpenFiles:
     def cut(self, node: Node, size: int, number: int | None) -> None:
         """Change the size of a file. Without a handle nobody will close it, so it is committed at once."""
         if number is not None:
-            self._present(number).content.truncate(size)
+            layout = None if size else self._layout(node)
+            (self._present(number) if layout is None else self._file(number)).content.truncate(size, layout)
             return
         content, _ = self._use(node)
         try:

@@ -655,6 +655,7 @@ def test_a_commit_that_failed_half_is_made_whole_by_the_next(here: Machine, monk
         return write(*arguments)
 
     monkeypatch.setattr(here.client, "_write_region", once)
+    monkeypatch.setattr(here.client, "_joined", lambda *_: None)  # one call per region
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 8, 0, 0, 0, 0, 0))
     here.write(handle, b"a", 1)
     here.write(handle, b"bcd", 7)
