@@ -95,11 +95,7 @@ def read_patterns(content: bytes) -> list[tuple[int, str]]:
     Accept UTF-8, UTF-16 and UTF-32 with any line ending. Raise `InvalidArgument` for other content: a pattern decoded
     with the wrong encoding would not match, and --delete would remove the files that it is meant to protect.
     """
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if content.startswith(mark)), "utf-8")
-    if encoding == "utf-8" and b"\0" in content:  # UTF-16 without a byte order mark has NULs in its line endings
-        encoding = "utf-16-be" if content[::2].count(0) > content[1::2].count(0) else "utf-16-le"
-        if "\n".encode(encoding) not in content and not _is_ascii_in(content, encoding):
-            raise InvalidArgument("the file contains NUL bytes; expected text with one pattern per line")
+    encoding = _detect_encoding(content)
     try:
         text = content.decode(encoding, "surrogateescape" if encoding == "utf-8" else "strict")
     except UnicodeDecodeError:
@@ -115,8 +111,17 @@ def read_patterns(content: bytes) -> list[tuple[int, str]]:
     return patterns
 
 
-def _is_ascii_in(content: bytes, encoding: str) -> bool:
-    return content.decode(encoding, "replace").isascii()
+def _detect_encoding(content: bytes) -> str:
+    for mark, encoding in _BYTE_ORDER_MARKS:
+        if content.startswith(mark):
+            return encoding
+    if b"\0" not in content:
+        return "utf-8"
+    for encoding in ("utf-16-le", "utf-16-be"):  # no byte order mark: only the right order yields line endings
+        text = content.decode(encoding, "replace")
+        if text.isascii() or "\n" in text or "\r" in text:
+            return encoding
+    raise InvalidArgument("the file contains NUL bytes; expected text with one pattern per line")
 
 
 def _compile(pattern: str, *, is_included: bool) -> _Matcher:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
+import shlex
+import socket
 from collections.abc import Callable
 from pathlib import Path
 
@@ -13,6 +16,7 @@ from click.testing import Result
 
 from dfs.cli.transfer.sync import parse_operands
 from dfs.errors import Conflict
+from dfs.sync import lock
 from dfs.sync.lock import sync_lock
 from dfs.testing.memory_client import MemoryClient
 
@@ -153,3 +157,49 @@ def test_put_and_get_take_the_same_patterns(run: Run, photos: Path, client: Memo
     assert run("put", "-rnv", photos, "/").stdout.startswith("/photos/2026/dog.jpg\nstored 1 file")
     assert run("get", "-rv", "--exclude", "/2026", "/photos", "back").stdout.startswith("back/cat.jpg\nfetched 1")
     assert [path.name for path in (tmp_path / "back").iterdir()] == ["cat.jpg"]
+
+
+def test_suggested_commands_are_shell_quoted(run: Run) -> None:
+    name = "/it's $(touch MARK)"
+    upload, download = re.findall("`(dfs sync [^-].*?)`", run("sync", name, "/b").stderr)
+    assert shlex.split(upload) == ["dfs", "sync", name, "dfs:/b"]
+    assert shlex.split(download) == ["dfs", "sync", f"dfs:{name}", "/b"]
+
+
+def test_lock_needs_no_socket_and_leaves_no_file(
+    run: Run, photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(socket, "AF_UNIX")
+    monkeypatch.setattr(lock, "LOCK_DIRECTORY", tmp_path / "locks")
+    result = run("sync", photos, "dfs:/p")
+    assert (result.exit_code, "cannot check for a concurrent sync" in result.stderr) == (0, True)
+    (tmp_path / "locks").mkdir()
+    result = run("sync", photos, "dfs:/p")
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert list((tmp_path / "locks").iterdir()) == []
+
+
+def test_pattern_files_and_options_apply_in_order(run: Run, photos: Path, client: MemoryClient) -> None:
+    for name in ("a.txt", "b.txt", "c.txt"):
+        (photos / name).touch()
+    Path("skip").write_bytes("*.txt\r\n\r\n2026/\r\n".encode("utf-16"))
+    options = ["--include=a.txt", "--include-from", "-", "--exclude-from=skip", "--include=c.txt"]
+    assert run("sync", *options, photos, "dfs:/p", stdin=b"b.txt\n").exit_code == 0
+    assert [entry.path for entry in client.list("/p")] == ["a.txt", "b.txt", "cat.jpg"]
+
+
+def test_bad_pattern_file_stops_the_command(run: Run, photos: Path, client: MemoryClient) -> None:
+    Path("bad").write_text("# comment\n[[:nope:]]\n")
+    for arguments, message in (
+        (["sync", "--exclude-from=missing", photos, "dfs:/p"], "'missing': No such file"),
+        (["sync", "--exclude-from=bad", photos, "dfs:/p"], "'bad', line 2: unknown character class"),
+        (["sync", "--exclude-from=-", "--include-from=-", photos, "dfs:/p"], "only once"),
+        (["put", "--exclude-from=-", "-", "/p"], "only once"),
+    ):
+        result = run(*arguments)
+        assert (result.exit_code, message in result.stderr) == (2, True), result.stderr
+    assert not client.exists("/p")
+
+
+def test_trailing_whitespace_in_a_pattern_gets_a_warning(run: Run, photos: Path) -> None:
+    assert "ends with whitespace" in run("sync", "--exclude=*.log\r", photos, "dfs:/p").stderr

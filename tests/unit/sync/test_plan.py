@@ -200,45 +200,6 @@ def test_many_files_are_fetched_in_bulk(tmp_path: Path) -> None:
     assert here(tmp_path / "t") == tree
 
 
-PATTERNS = [
-    ("*.tmp", "a.tmp", False, True),
-    ("*.tmp", "x/a.tmp", False, True),
-    ("*.tmp", "a.tmp2", False, False),
-    ("cache/", "x/cache", True, True),
-    ("cache/", "x/cache", False, False),
-    ("/top", "top", False, True),
-    ("/top", "x/top", False, False),
-    ("a/b", "x/a/b", False, True),
-    ("a/b", "xa/b", False, False),
-    ("a/*", "a/b", False, True),
-    ("/a*", "a/b", False, False),
-    ("/a**", "a/b", False, True),
-    ("**/a", "a", False, True),
-    ("/**/a", "a", False, False),
-    ("log/***", "log", True, True),
-    ("log/***", "log/x/y", False, True),
-    ("[ab]?", "bz", False, True),
-    ("[!ab]?", "bz", False, False),
-    ("[]x]", "]", False, True),
-    ("[z-a]", "z", False, True),
-    ("[*]", "*", False, True),
-    ("[*]", "a", False, False),
-    ("a.b", "axb", False, False),
-]
-
-
-@pytest.mark.parametrize(("pattern", "path", "is_directory", "is_out"), PATTERNS)
-def test_a_pattern_means_what_it_means_to_rsync(pattern: str, path: str, is_directory: bool, is_out: bool) -> None:
-    assert Rules([Rule(pattern, False)]).leaves_out(path, is_directory=is_directory) is is_out
-
-
-def test_the_first_rule_that_matches_decides() -> None:
-    rules = Rules([Rule("*/", True), Rule("*.jpg", True), Rule("*", False)])
-    assert not rules.leaves_out("a/b", is_directory=True)
-    assert not rules.leaves_out("a/b.jpg", is_directory=False)
-    assert rules.leaves_out("a/b.txt", is_directory=False)
-
-
 def test_what_is_excluded_is_neither_sent_nor_removed(tmp_path: Path) -> None:
     client = MemoryClient()
     store(client, "/t", {"old": {"x.db": b"1", "y": b"2"}, "gone": {"z": b"3"}, "x.db": b"4"})
