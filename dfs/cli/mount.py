@@ -1,4 +1,4 @@
-"""The verbs `mount` and `umount`: the cluster as a folder of this machine; and the helper of mount(8)."""
+"""The commands `mount` and `umount`, and `mount.dfs`, the helper for mount(8)."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ OPTIONS: Final = (
     " SELinux context=, fscontext=, defcontext=, rootcontext=. Deprecated names: private (no_allow_other), async"
     " (close=async), sync (close=sync). Other generic options of mount(8) are accepted and have no effect."
 )
-FOREGROUND: Final = "Stay in the foreground; end with Ctrl-C."
-RESTART: Final = "Let the installed version of dfs serve a mounted FOLDER; programs go on."
+FOREGROUND: Final = "Run in the foreground; Ctrl-C unmounts."
+RESTART: Final = "Restart the daemon of MOUNTPOINT with the installed version of dfs. Open files stay valid."
 HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]"
 
 
 @verb("mount")
-@click.argument("folder", required=False, type=click.Path(path_type=Path), metavar="[FOLDER]")
+@click.argument("folder", required=False, type=click.Path(path_type=Path), metavar="[MOUNTPOINT]")
 @click.option("-o", "options", multiple=True, metavar="OPTIONS", help=OPTIONS)
-@click.option("--path", "remote", default="/", metavar="DIRECTORY", help="Mount this directory of the cluster (/).")
+@click.option("--path", "remote", default="/", metavar="DIRECTORY", help="The cluster directory to mount (default: /).")
 @click.option("-f", "--foreground", is_flag=True, help=FOREGROUND)
 @click.option("--restart", "is_restart", is_flag=True, help=RESTART)
 @click.option("--source", default="", hidden=True)  # these two are for mount.dfs
@@ -53,9 +53,9 @@ def mount_verb(
     is_fake: bool,
     as_json: bool,
 ) -> None:
-    """Make the cluster a folder of this machine, which every program can use; without FOLDER list such folders.
+    """Mount the cluster as a local file system. Without MOUNTPOINT, list the mounts.
 
-    Returns when the folder works. `dfs umount FOLDER` takes it away.
+    Creates MOUNTPOINT if it is missing, and returns when the mount is ready. `dfs umount MOUNTPOINT` unmounts it.
     """
     from dfs.mount.device import mounts, remount, restart
 
@@ -65,7 +65,7 @@ def mount_verb(
     if is_restart:
         output.line(f"{output.display(str(folder))} is served by dfs {restart(folder)}")
         return
-    from dfs.mount.daemon import Task, check_folder, in_background, serve
+    from dfs.mount.daemon import Task, check_mount_point, in_background, serve
     from dfs.mount.options import DEFAULT_LABEL, MountOptions, not_remountable, parse_options, split_source
 
     chosen = parse_options(",".join(options), MountOptions(timeout_s=cli.timeout_s or MountOptions().timeout_s))
@@ -77,26 +77,26 @@ def mount_verb(
     cli.config = chosen.config or cli.config
     access, _ = cli.access()
     path, is_new = cli.resolve(remote), _is_missing(folder)
-    place = check_folder(folder, is_fake=is_fake)
+    resolved = check_mount_point(folder, is_fake=is_fake)
     if is_fake:
         return
-    with contextlib.suppress(OSError), os.scandir(place) as entries:
+    with contextlib.suppress(OSError), os.scandir(resolved) as entries:
         if any(entries):
-            _warn(f"{str(place)!r} is not empty; its files are hidden until it is unmounted")
+            _warn(f"{str(resolved)!r} is not empty; its files are hidden until it is unmounted")
     # `mount -a` recognises an entry by its source. A misleading label would hide this cluster's mount from `dfs sync`.
     recorded = source if split_source(source)[0] in (DEFAULT_LABEL, access.cluster) else ""
-    log_file = Path(chosen.log).absolute() if chosen.log else None if foreground else _log_file(place)
-    task = Task(access, path, place, chosen, log_file, recorded)
+    log_file = Path(chosen.log).absolute() if chosen.log else None if foreground else _log_file(resolved)
+    task = Task(access, path, resolved, chosen, log_file, recorded)
     status = 1
     try:
         if foreground:
-            status = serve(task, partial(_say_mounted, place))
+            status = serve(task, partial(_report_mounted, resolved))
         else:
-            status = in_background(partial(serve, task, waiting=_say_waiting))
+            status = in_background(partial(serve, task, waiting=_report_waiting))
     finally:
         if status and is_new:
             with contextlib.suppress(OSError):
-                place.rmdir()  # or programs would write to this machine's disk
+                resolved.rmdir()  # otherwise programs would write to the local disk unnoticed
     raise click.exceptions.Exit(status)
 
 
@@ -104,18 +104,18 @@ def _warn(text: str) -> None:
     exit_codes.report("mount", f"warning: {output.escape_controls(text)}")
 
 
-def _say_mounted(folder: Path) -> None:
+def _report_mounted(folder: Path) -> None:
     output.line(f"{output.display(str(folder))} is mounted")
-    sys.stdout.flush()  # this process goes on
+    sys.stdout.flush()  # this process keeps running
 
 
-def _say_waiting(error: DfsError) -> None:
+def _report_waiting(error: DfsError) -> None:
     exit_codes.report("mount", exit_codes.describe(error))
     exit_codes.report("mount", "waiting until the cluster answers")
 
 
 def _is_missing(folder: Path) -> bool:
-    """Return whether there is nothing; a folder whose server has died cannot be looked into."""
+    """Return whether the path does not exist. On a mount whose daemon has died, `stat` fails with another error."""
     try:
         folder.stat()
     except OSError as error:
@@ -124,7 +124,7 @@ def _is_missing(folder: Path) -> bool:
 
 
 def _log_file(folder: Path) -> Path:
-    """Return where the server of a folder writes what happens."""
+    """Return the default log file for a mount point."""
     import platformdirs
 
     return Path(platformdirs.user_log_dir("dfs")) / f"mount{str(folder).replace('/', '-')[:200]}.log"
@@ -137,20 +137,20 @@ def _show(found: list[Mount], *, as_json: bool) -> None:
         rows = [("SOURCE", "FOLDER"), *((output.display(i.source), output.display(str(i.folder))) for i in found)]
         output.lines(output.table(rows))
     else:
-        output.line("nothing is mounted; `dfs mount FOLDER` mounts the cluster")
+        output.line("nothing is mounted; `dfs mount MOUNTPOINT` mounts the cluster")
 
 
 @verb("umount")
-@click.argument("folder", type=click.Path(path_type=Path), metavar="FOLDER")
-@click.option("-l", "--lazy", is_flag=True, help="Take the folder away at once; programs that use it may finish.")
+@click.argument("folder", type=click.Path(path_type=Path), metavar="MOUNTPOINT")
+@click.option("-l", "--lazy", is_flag=True, help="Detach the mount immediately; open files keep working until closed.")
 @pass_cli
 def umount_verb(_cli: Cli, folder: Path, lazy: bool) -> None:
-    """Take a mounted folder away. What programs have written and closed is in the cluster then."""
+    """Unmount the file system, after committing all data that was written to it."""
     from dfs.mount.device import mounted_at, unmount
 
-    place = mounted_at(folder.absolute())
-    os.chdir("/")  # or this process would be in the way itself
-    unmount(place, is_lazy=lazy)
+    resolved = mounted_at(folder.absolute())
+    os.chdir("/")  # this process must not keep the mount busy
+    unmount(resolved, is_lazy=lazy)
 
 
 def mount_helper() -> NoReturn:

@@ -1,4 +1,4 @@
-"""The process that serves one mounted folder: from its start to the last commit after the folder is gone."""
+"""The life cycle of a mount daemon, from mounting to the last commit after the unmount."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from dfs.mount import protocol as k
 from dfs.mount.cluster import MountClient
 from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, detach, mount, mounts, set_readahead
 from dfs.mount.folder import Folder
-from dfs.mount.holder import RESTARTING, TRIAL, Held, Holder, new_held, python
+from dfs.mount.holder import RESTART_SIGNAL, TRIAL, Held, Supervisor, new_held, python
 from dfs.mount.notes import Notes
 from dfs.mount.options import MountOptions
 from dfs.mount.server import Server, begin, notify
@@ -45,24 +45,26 @@ from dfs.net.auth import ClusterKey
 from dfs.system.signals import handled
 
 READY: Final = b"ready"
-ASK_AGAIN_S: Final = 1.0  # between two attempts to reach a cluster that is waited for
-SAY_AGAIN_S: Final = 60.0  # between two lines in the log about it
+RETRY_INTERVAL_S: Final = 1.0  # between attempts to reach the cluster, with the option `wait`
+LOG_INTERVAL_S: Final = 60.0  # between log entries about these attempts
 # Only mount(2) needs these options. A release that does not know one would refuse to take over after a downgrade.
 _NOT_HANDED_OVER: Final = ("follows_symlinks", "is_remount", "selinux")
-_MAY_PASS: Final = (ConnectionFailed, DeadlineExceeded, NoQuorum, NotLeader, Overloaded)
+_TRANSIENT: Final = (ConnectionFailed, DeadlineExceeded, NoQuorum, NotLeader, Overloaded)
 
 log = get_logger(__name__)
 
 
-def check_folder(folder: Path, *, is_fake: bool = False) -> Path:
-    """Return the full path of a folder that something can be mounted on. One that is missing is made, and a mount whose
-    server has died is taken away."""
+def check_mount_point(folder: Path, *, is_fake: bool = False) -> Path:
+    """Validate a mount point and return its resolved path.
+
+    Unless `is_fake` is set, create the directory if it is missing, and detach a mount whose daemon has died.
+    """
     folder = Path(os.path.realpath(folder))
     if folder == ROOT:
-        raise InvalidArgument("'/' holds this machine's own files; mount the cluster on a folder in it")
+        raise InvalidArgument("cannot mount on '/': that would hide this machine's root file system")
     if any(found.folder == folder for found in mounts()):
         if not _is_dead(folder):
-            raise AlreadyExists(f"{str(folder)!r} is mounted already; `dfs umount` takes it away")
+            raise AlreadyExists(f"{str(folder)!r} is already mounted; use `dfs umount` to unmount it")
         if is_fake:
             return folder
         detach(folder)
@@ -71,16 +73,16 @@ def check_folder(folder: Path, *, is_fake: bool = False) -> Path:
             folder.mkdir(exist_ok=True)
         mode = (folder if os.path.lexists(folder) else folder.parent).stat().st_mode
     except FileNotFoundError:
-        raise NotFound(f"there is no folder {str(folder.parent)!r} to make {folder.name!r} in") from None
+        raise NotFound(f"cannot create mount point {folder.name!r}: {str(folder.parent)!r} does not exist") from None
     except FileExistsError:
         mode = 0
     if not stat.S_ISDIR(mode):
-        raise NotADirectory(f"{str(folder)!r} is not a folder; only on one can be mounted")
+        raise NotADirectory(f"mount point {str(folder)!r} is not a directory")
     return folder
 
 
 def _is_dead(folder: Path) -> bool:
-    """Return whether the server of a mounted folder is gone; one whose cluster does not answer is not."""
+    """Return whether the daemon of a mount has exited. An unreachable cluster does not count."""
     try:
         folder.stat()
     except OSError as error:  # "Transport endpoint is not connected"
@@ -89,7 +91,7 @@ def _is_dead(folder: Path) -> bool:
 
 
 class Task(NamedTuple):
-    """What is mounted where; `log_file` None: events go to the standard error."""
+    """What to mount and where. Without `log_file`, the log goes to standard error."""
 
     access: ClusterAccess
     path: str
@@ -99,7 +101,7 @@ class Task(NamedTuple):
     source: str = ""  # for the mount table, instead of CLUSTER:PATH
 
     def to_text(self, held: Held) -> str:
-        """Return this as an argument of `main`."""
+        """Serialize this task as the argument of `main`. Other releases read this format."""
         access = asdict(self.access) | {"secret_file": str(self.access.secret_file)}
         kept = {"memory": held.memory, "device": held.device, "is_ending": held.is_ending}
         log_file = None if self.log_file is None else str(self.log_file)
@@ -121,11 +123,13 @@ class Task(NamedTuple):
         return task, Held(**known["held"], can_resend=True)
 
 
-def _check_needs(task: Task) -> None:
-    """Raise when a server would wait for itself: for files below the folder that the next one reads when it begins."""
+def _check_hidden_files(task: Task) -> None:
+    """Refuse a mount point that contains files which a restarted daemon must read: it would deadlock on itself."""
     for path in (Path(sys.prefix), task.access.secret_file, task.log_file):
         if path is not None and Path(os.path.realpath(path)).is_relative_to(task.folder):
-            raise InvalidArgument(f"{str(task.folder)!r} cannot be mounted on: dfs itself needs {str(path)!r} in there")
+            raise InvalidArgument(
+                f"cannot mount on {str(task.folder)!r}: that would hide {str(path)!r}, which dfs needs"
+            )
 
 
 def serve(
@@ -135,19 +139,18 @@ def serve(
     *,
     waiting: Callable[[DfsError], None] = lambda _error: None,
 ) -> int:
-    """Mount a folder, and serve it until it is unmounted; return the exit status.
+    """Mount the file system, serve it until it is unmounted, and return the exit status.
 
-    `ready` is called when programs can use it, `leave` in the process that stays behind its servers, and `waiting` once
-    when the cluster does not answer and is waited for. Ctrl-C and SIGTERM take the folder away; what was written is
-    committed.
+    The daemon calls `ready` when the mount is usable, and `waiting` once if it starts to wait for the cluster. The
+    supervisor calls `leave` after it has forked the first daemon. SIGINT and SIGTERM unmount and commit dirty data.
     """
-    _check_needs(task)
+    _check_hidden_files(task)
     configure("mount", str(task.folder), "info", task.log_file)
-    access = replace(task.access, secret_file=task.access.secret_file.absolute())  # this process leaves the directory
-    return _hold(task._replace(access=access), new_held(), ready, leave, waiting)
+    access = replace(task.access, secret_file=task.access.secret_file.absolute())  # the working directory changes
+    return _supervise(task._replace(access=access), new_held(), ready, leave, waiting)
 
 
-def _hold(
+def _supervise(
     task: Task,
     held: Held,
     ready: Callable[[], None],
@@ -159,53 +162,53 @@ def _hold(
         try:
             _serve(task, held, ready, waiting)
         except Exception:
-            if not held.is_first:  # nobody reads its standard error
+            if not held.is_first:  # standard error is /dev/null by now
                 log.exception("mount_server_failed")
             raise
 
-    holder = Holder(work, lambda held: [*python("dfs.mount.daemon"), task.to_text(held)], held)
-    return holder.hold(leave)
+    supervisor = Supervisor(work, lambda held: [*python("dfs.mount.daemon"), task.to_text(held)], held)
+    return supervisor.run(leave)
 
 
-def _reach(client: MountClient, *, is_patient: bool, waiting: Callable[[DfsError], None]) -> None:
-    """Return when the cluster has answered, so that whoever mounts hears now whether it does; see `is_patient`."""
-    said_s: float | None = None
+def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callable[[DfsError], None]) -> None:
+    """Contact the cluster before mounting, so that the caller sees a failure. With `is_patient`, retry forever."""
+    logged_s: float | None = None
     while True:
         try:
             client.require_attributes()
-        except _MAY_PASS as error:
+        except _TRANSIENT as error:
             if not is_patient:
                 raise
-            if said_s is None:
+            if logged_s is None:
                 waiting(error)
-            if said_s is None or time.monotonic() - said_s >= SAY_AGAIN_S:
-                said_s = time.monotonic()
-                log.warning("cluster_not_ready", reason=error.message, action="trying again until it answers")
-            time.sleep(ASK_AGAIN_S)
+            if logged_s is None or time.monotonic() - logged_s >= LOG_INTERVAL_S:
+                logged_s = time.monotonic()
+                log.warning("cluster_not_ready", reason=error.message, action="retrying until the cluster responds")
+            time.sleep(RETRY_INTERVAL_S)
         else:
             return
 
 
 def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[[DfsError], None]) -> None:
-    """Be one server of the folder."""
-    gc.disable()  # nothing of what is taken over is garbage; to look for it would take longer than all else
-    notes, options, folder, holder = Notes(held.memory), task.options, task.folder, os.getppid()
+    """Run one daemon: the first one, which mounts, or a successor, which takes over."""
+    gc.disable()  # restoring the handover state creates no garbage, and collections would dominate its time
+    notes, options, folder, supervisor = Notes(held.memory), task.options, task.folder, os.getppid()
 
     def restart() -> None:
-        """Let the next server begin; who asked for it hears from that one."""
-        if os.getppid() != holder:
-            raise OSError(errno.EOPNOTSUPP, "the process that would start it is gone")
-        os.kill(holder, RESTARTING)
+        """Ask the supervisor for a restart. The next daemon replies to the request that caused it."""
+        if os.getppid() != supervisor:
+            raise OSError(errno.EOPNOTSUPP, "the supervisor has exited")
+        os.kill(supervisor, RESTART_SIGNAL)
 
     with MountClient(task.access, timeout_s=options.timeout_s, notes=notes.calls) as client:
         if held.is_first:
-            _reach(client, is_patient=options.is_patient, waiting=waiting)
+            _wait_for_cluster(client, is_patient=options.is_patient, waiting=waiting)
             fd = mount(folder, task.source or f"{task.access.cluster}:{task.path}", options)
         else:
             fd = held.device
         locks = k.LOCKS if options.has_locks else k.NOTHING
         try:
-            features = begin(fd, locks) if held.is_first else k.WANTED  # a successor reads them from the notes
+            features = begin(fd, locks) if held.is_first else k.WANTED  # a successor has them in the handover state
             can_resend = k.Feature.HAS_RESEND in features if held.is_first else held.can_resend
             memory_size, notifying = options.memory_size, partial(notify, fd)
             content = Folder(
@@ -227,9 +230,9 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             if held.is_first:
                 detach(folder)
             raise
-        log.info("mounted", folder=folder, path=task.path, holder_pid=holder, pid=os.getpid())
+        log.info("mounted", folder=folder, path=task.path, holder_pid=supervisor, pid=os.getpid())
         if held.is_first and not can_resend:
-            log.warning("mount_has_one_server", effect="should it die, the folder has to be mounted again")
+            log.warning("mount_has_one_server", effect="a daemon crash requires mounting again")
         for number in (signal.SIGTERM, signal.SIGINT):
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, _stop)
@@ -244,29 +247,28 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             with contextlib.suppress(OSError):
                 detach(folder)
             server.run(UNMOUNT_WAIT_S)
-        log.info("unmounted", folder=folder)  # the device stays open: threads would use its number for another file
+        log.info("unmounted", folder=folder)  # keep the device open: threads still use its descriptor number
 
 
 def _stop(_number: int, _frame: object) -> NoReturn:
-    """End the server in good order; what was written is committed first, so further signals change nothing."""
+    """Start a clean shutdown. Ignore further signals, which would interrupt the final commits."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)
     raise SystemExit
 
 
 def in_background(work: Callable[[Callable[[], None], Callable[[], None]], int]) -> int:
-    """Run `work` in a process of its own; return when it calls the first function that it is given, or has ended.
+    """Run `work(ready, leave)` in a child process. Return 0 when it calls `ready`, or its status if it exits earlier.
 
-    The return value is its exit status, 0 when it goes on. Errors until then go to the standard error of this process.
-    A process that `work` forks calls the second function when it has nothing to say. Call this before anything starts a
-    thread.
+    Until then the child shares this process's standard error. Each process that `work` forks must call `ready` or
+    `leave`, which detaches it from the standard streams. Call this function before any thread is started.
     """
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # who started this may ignore it; then there would be no exit status
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the exit status
     reader, writer = os.pipe()
     pid = os.fork()
     if pid:
         os.close(writer)
-        with _passed_on(pid), os.fdopen(reader, "rb") as pipe:
+        with _forwarding_signals(pid), os.fdopen(reader, "rb") as pipe:
             if pipe.read() == READY:
                 return 0
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) or 1
@@ -289,34 +291,34 @@ def in_background(work: Callable[[Callable[[], None], Callable[[], None]], int])
 
 
 @contextlib.contextmanager
-def _passed_on(pid: int) -> Iterator[None]:
-    """Let a signal that is to end this process end that one: nothing may be mounted later that was given up."""
+def _forwarding_signals(pid: int) -> Iterator[None]:
+    """Forward termination signals to `pid`, so that a cancelled mount cannot complete later."""
 
-    def pass_on(number: int, _frame: FrameType | None) -> None:
-        given_up.append(number)
+    def forward(number: int, _frame: FrameType | None) -> None:
+        received.append(number)
         os.kill(pid, signal.SIGTERM)
 
-    given_up: list[int] = []
+    received: list[int] = []
     try:
-        with handled(pass_on):
+        with handled(forward):
             yield
     finally:
-        if given_up:
-            signal.raise_signal(given_up[0])
+        if received:
+            signal.raise_signal(received[0])
 
 
 def main() -> int:
-    """Go on as the process that stays behind the servers of a folder, whose program was replaced."""
+    """Continue as the supervisor after an upgrade has executed this program in its place."""
     task, held = Task.from_text(sys.argv[1])
     configure("mount", str(task.folder), "info", task.log_file)
     if sys.argv[2:] == [TRIAL]:
-        ClusterKey.load(task.access.secret_file, task.access.cluster)  # as each server does
+        ClusterKey.load(task.access.secret_file, task.access.cluster)  # each daemon will need it
         return 0
     for descriptor in (held.memory, held.device):
         os.set_inheritable(descriptor, False)
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
     log.info("mount_restarted", version=__version__, pid=os.getpid())
-    return _hold(task, held, lambda: None)
+    return _supervise(task, held, lambda: None)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Mount and unmount a folder that a file descriptor of `/dev/fuse` answers for, and find those of this machine.
+"""Mount, unmount and list the FUSE file systems of dfs.
 
-Root asks the kernel itself. Everybody else needs `fusermount3` (package fuse3), which may do it for them.
+Root makes the system calls directly. Other users need the setuid program `fusermount3` (package fuse3).
 """
 
 from __future__ import annotations
@@ -25,27 +25,29 @@ from dfs.errors import ConfigError, InvalidArgument, LocalFileError, Unsupported
 from dfs.mount.options import DEFAULT_LABEL, MountOptions, split_source
 
 DEVICE: Final = Path("/dev/fuse")
-KIND: Final = "fuse.dfs"  # of a file system, as in /proc/mounts
+FILE_SYSTEM_TYPE: Final = "fuse.dfs"  # the file system type in /proc/mounts
 HELPER: Final = "fusermount3"
 HELPER_TIMEOUT_S: Final = 20.0
-READAHEAD_KIB: Final = 2048  # that the kernel reads ahead, by two requests at a time; its own choice is 128
-UNMOUNT_WAIT_S: Final = 10.0  # for programs that still use a folder, before its connection is cut
-LINKS_MAX: Final = 40  # symbolic links that are followed, as by the kernel
-RESTART: Final = "user.dfs.restart"  # an extended attribute of a folder: its next server tells who that is
-STORED: Final = "system.dfs.stored"  # another one, which is told when all is; the kernel asks for nobody's rights
+READAHEAD_KIB: Final = 2048  # two concurrent read requests; the kernel's default is 128
+UNMOUNT_WAIT_S: Final = 10.0  # how long an unmount waits for processes that still use the mount
+LINKS_MAX: Final = 40  # the kernel's limit for following symbolic links
+RESTART: Final = "user.dfs.restart"  # reading this xattr restarts the daemon; the value is the new version and PID
+STORED: Final = "system.dfs.stored"  # reading this one commits all dirty data; system.* needs no permission
 ROOT: Final = Path("/")
-READ_ONLY: Final = 1  # flags of mount(2) and umount2(2)
-NO_SUID: Final = 2
-NO_DEVICES: Final = 4
-NO_PROGRAMS: Final = 8
-REMOUNT: Final = 32
-NO_SYMFOLLOW: Final = 256
-DETACH: Final = 2
+MS_RDONLY: Final = 1  # flags of mount(2) and umount2(2)
+MS_NOSUID: Final = 2
+MS_NODEV: Final = 4
+MS_NOEXEC: Final = 8
+MS_REMOUNT: Final = 32
+MS_NOSYMFOLLOW: Final = 256
+MNT_DETACH: Final = 2
 CLONE_NEWNS: Final = 0x20000
 DEFAULTS: Final = MountOptions()
 APPARMOR: Final = Path("/etc/apparmor.d/fusermount3")  # the profile of Ubuntu 25.04 and later
-_NOT_TOLD: Final = frozenset(  # by a server that is gone, or of an earlier release, or of a user who lets nobody in
-    {errno.ENOTCONN, errno.ECONNABORTED, errno.EOPNOTSUPP, errno.ENODATA, errno.EACCES, errno.EPERM}
+_CANNOT_ASK: Final = (
+    frozenset(  # the daemon is dead, is of an earlier release, or belongs to a user without allow_other
+        {errno.ENOTCONN, errno.ECONNABORTED, errno.EOPNOTSUPP, errno.ENODATA, errno.EACCES, errno.EPERM}
+    )
 )
 _ESCAPED: Final = re.compile(r"\\([0-7]{3})")  # a space, tab, newline or backslash in /proc/self/mountinfo
 _USER: Final = re.compile(r"\buser_id=(\d+)")
@@ -53,8 +55,7 @@ _USER: Final = re.compile(r"\buser_id=(\d+)")
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """A mounted folder. `source` names the cluster and the path in it; `number` is that of the kernel's connection, and
-    `user` who mounted it."""
+    """An entry of the mount table. `number` is the minor device number, and `user` the UID that mounted it."""
 
     folder: Path
     source: str
@@ -73,7 +74,7 @@ class Mount:
 
 
 def mounts() -> list[Mount]:
-    """Return the folders of this machine that are mounted from a cluster."""
+    """Return the dfs mounts of this mount namespace."""
     try:
         table = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
     except FileNotFoundError:  # not Linux, so dfs cannot be mounted
@@ -82,7 +83,7 @@ def mounts() -> list[Mount]:
     for line in table.splitlines():
         fields, _, rest = line.partition(" - ")
         kind, source, words = rest.split(" ", 2)
-        if kind == KIND:
+        if kind == FILE_SYSTEM_TYPE:
             _, _, device, _, folder, options = fields.split(" ")[:6]
             number = device.partition(":")[2]
             user = _USER.search(words)
@@ -97,7 +98,7 @@ def _unescaped(text: str) -> str:
 
 
 def mounted_at(folder: Path) -> Path:
-    """Return the full path of a folder without asking what is mounted there, which may not answer."""
+    """Resolve the path of a mount point without accessing the mount itself, which may hang."""
     known = {found.folder for found in mounts()}
     for _ in range(LINKS_MAX):
         folder = Path(os.path.realpath(folder.parent)) / folder.name
@@ -108,39 +109,39 @@ def mounted_at(folder: Path) -> Path:
 
 
 def restart(folder: Path) -> str:
-    """Let the installed version of dfs serve a mounted folder; return its version and process."""
-    place = mounted_at(folder.absolute())
-    _require(place)
+    """Replace the daemon of a mount by the installed version of dfs. Return the new version and PID as text."""
+    resolved = mounted_at(folder.absolute())
+    _require_mount(resolved)
     try:
-        return "{} (process {})".format(*os.getxattr(place, RESTART).decode().split())
+        return "{} (process {})".format(*os.getxattr(resolved, RESTART).decode().split())
     except OSError as error:
         if error.errno == errno.EOPNOTSUPP:
             raise Unsupported(
-                f"{str(place)!r} can only be unmounted and mounted again: its kernel is older than Linux 6.9, or the"
-                " process that starts its servers is gone"
+                f"cannot restart the daemon of {str(resolved)!r}: the kernel is older than Linux 6.9, or the supervisor"
+                " has exited; unmount it and mount it again"
             ) from None
-        raise _error(error.errno or 0, "restart the server of", place) from None
+        raise _error(error.errno or 0, "restart the daemon of", resolved) from None
 
 
-def _require(folder: Path) -> None:
-    """Raise `InvalidArgument` when dfs has not mounted a folder."""
+def _require_mount(folder: Path) -> None:
+    """Raise `InvalidArgument` unless the path is a dfs mount point."""
     if not any(found.folder == folder for found in mounts()):
-        raise InvalidArgument(f"{str(folder)!r} is not a folder that dfs has mounted; `dfs mount` lists them")
+        raise InvalidArgument(f"{str(folder)!r} is not a dfs mount point; `dfs mount` lists them")
 
 
 def mount(folder: Path, source: str, options: MountOptions = DEFAULTS) -> int:
     """Mount a FUSE file system and return the descriptor from which its requests are read."""
     if not DEVICE.exists():
         raise ConfigError(
-            f"{DEVICE} is missing: this machine's kernel has no FUSE (try: modprobe fuse), or a container"
-            " was started without it (--device /dev/fuse)"
+            f"{DEVICE} does not exist: load the kernel module (modprobe fuse), or start the container with"
+            " --device /dev/fuse"
         )
     try:
         fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC)
     except OSError as error:
         raise ConfigError(
-            f"this user cannot open {DEVICE}: {error.strerror}; let all users open it (chmod 666 {DEVICE}), and a"
-            f" container use it (--device {DEVICE})"
+            f"cannot open {DEVICE}: {error.strerror}; make it accessible to all users (chmod 666 {DEVICE}), or start"
+            f" the container with --device {DEVICE}"
         ) from None
     is_shared = not os.geteuid() if options.is_shared is None else options.is_shared
     words = ["default_permissions", *(["allow_other"] if is_shared else []), *options.selinux]
@@ -149,7 +150,7 @@ def mount(folder: Path, source: str, options: MountOptions = DEFAULTS) -> int:
         return _mount_by_helper(folder, source, [*words, *_flags(options)])
     data = ",".join([f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}", *words])
     libc = ctypes.CDLL(None, use_errno=True)
-    arguments = (os.fsencode(text) for text in (source, folder, KIND))
+    arguments = (os.fsencode(text) for text in (source, folder, FILE_SYSTEM_TYPE))
     if libc.mount(*arguments, ctypes.c_ulong(sum(_flags(options).values())), os.fsencode(data)):
         os.close(fd)
         raise _error(ctypes.get_errno(), "mount", folder)
@@ -159,26 +160,26 @@ def mount(folder: Path, source: str, options: MountOptions = DEFAULTS) -> int:
 def _flags(options: MountOptions) -> dict[str, int]:
     """Return the flags for mount(2), keyed by their names for fusermount3."""
     return (
-        {"nosuid": NO_SUID, "nodev": NO_DEVICES}
-        | ({"ro": READ_ONLY} if options.is_read_only else {})
-        | ({} if options.has_programs else {"noexec": NO_PROGRAMS})
-        | ({} if options.follows_symlinks else {"nosymfollow": NO_SYMFOLLOW})
+        {"nosuid": MS_NOSUID, "nodev": MS_NODEV}
+        | ({"ro": MS_RDONLY} if options.is_read_only else {})
+        | ({} if options.has_programs else {"noexec": MS_NOEXEC})
+        | ({} if options.follows_symlinks else {"nosymfollow": MS_NOSYMFOLLOW})
     )
 
 
 def remount(folder: Path, options: MountOptions, *, is_fake: bool = False) -> None:
     """Replace the kernel's flags of a mount. Dirty data is committed before the mount becomes read-only."""
-    place = mounted_at(folder.absolute())
-    _require(place)
+    resolved = mounted_at(folder.absolute())
+    _require_mount(resolved)
     if os.geteuid():
-        raise LocalFileError(f"cannot remount {str(place)!r}: only root can; unmount it and mount it again instead")
+        raise LocalFileError(f"cannot remount {str(resolved)!r}: only root can; unmount it and mount it again instead")
     if is_fake:
         return
     if options.is_read_only:
-        _wait_until_stored(place)
-    flags = ctypes.c_ulong(REMOUNT | sum(_flags(options).values()))
-    if ctypes.CDLL(None, use_errno=True).mount(None, os.fsencode(place), None, flags, None):
-        raise _error(ctypes.get_errno(), "remount", place)
+        _wait_until_stored(resolved)
+    flags = ctypes.c_ulong(MS_REMOUNT | sum(_flags(options).values()))
+    if ctypes.CDLL(None, use_errno=True).mount(None, os.fsencode(resolved), None, flags, None):
+        raise _error(ctypes.get_errno(), "remount", resolved)
 
 
 def enter_namespace(namespace: str) -> None:
@@ -191,13 +192,13 @@ def enter_namespace(namespace: str) -> None:
 def _mount_by_helper(folder: Path, source: str, words: list[str]) -> int:
     program = shutil.which(HELPER)
     if program is None:
-        raise ConfigError(f"{HELPER} is missing, which mounts for users; install the package fuse3, or mount as root")
+        raise ConfigError(f"{HELPER} is not installed; install the package fuse3, or mount as root")
     options = ",".join([f"fsname={source.replace(',', '_')}", "subtype=dfs", *words])
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     with ours, theirs:
         environ = {**os.environ, "_FUSE_COMMFD": str(theirs.fileno())}
         command = [program, "-o", options, "--", str(folder)]
-        done = subprocess.run(  # noqa: S603 - the program of the system, found in PATH
+        done = subprocess.run(  # noqa: S603 - a system program from PATH
             command,
             env=environ,
             pass_fds=(theirs.fileno(),),
@@ -219,9 +220,8 @@ def _mount_by_helper(folder: Path, source: str, words: list[str]) -> int:
 
 
 def unmount(folder: Path, *, is_lazy: bool = False, wait_s: float = UNMOUNT_WAIT_S) -> None:
-    """Take away a folder that dfs has mounted, when all that was closed in it is stored. One that is in use stays,
-    unless this `is_lazy`: see `detach`."""
-    _require(folder)
+    """Commit all dirty data and unmount. Fail if the mount stays busy for `wait_s`. With `is_lazy`, only `detach`."""
+    _require_mount(folder)
     if is_lazy:
         detach(folder)
         return
@@ -235,16 +235,16 @@ def unmount(folder: Path, *, is_lazy: bool = False, wait_s: float = UNMOUNT_WAIT
             raise _error(number, "unmount", folder)
         if time.monotonic() >= deadline_s:
             raise LocalFileError(
-                f"{str(folder)!r} is in use by {_users(folder) or 'some program'}; end that, or take the folder away"
-                " now and let it go when it is free: dfs umount --lazy"
+                f"{str(folder)!r} is in use by {_users(folder) or 'another process'}; stop it, or detach the mount"
+                " with: dfs umount --lazy"
             )
         time.sleep(0.1)
 
 
 def _wait_until_stored(folder: Path) -> None:
-    """Return when the cluster has all that was closed in a folder; raise why it cannot be stored.
+    """Wait until the dirty data of a mount is committed. Raise `LocalFileError` if the commit fails.
 
-    A thread asks, since one that waits in the kernel cannot be interrupted.
+    The system call runs in a thread, because a signal cannot interrupt it.
     """
     errors: list[OSError] = []
 
@@ -258,29 +258,29 @@ def _wait_until_stored(folder: Path) -> None:
     asking.start()
     asking.join()
     for error in errors:
-        if error.errno not in _NOT_TOLD:
+        if error.errno not in _CANNOT_ASK:
             raise LocalFileError(
-                f"{str(folder)!r} stays: not all that programs have written there can be stored ({error.strerror}). Try"
-                " again, or give that up: dfs umount --lazy"
+                f"{str(folder)!r} is still mounted: cannot commit its dirty data ({error.strerror}). Try again, or"
+                " risk losing that data with: dfs umount --lazy"
             )
 
 
 def detach(folder: Path) -> None:
-    """Take a folder away from its place now; programs that use it go on until they are done."""
-    number = _unmount(folder, DETACH)
+    """Unmount lazily: the mount point is free immediately, and open files keep working until they are closed."""
+    number = _unmount(folder, MNT_DETACH)
     if number:
         raise _error(number, "unmount", folder)
 
 
 def _unmount(folder: Path, flags: int = 0) -> int:
-    """Try to unmount; return the error number, 0 when it is done."""
+    """Try to unmount once. Return the error number, or 0 on success."""
     if folder == ROOT:
-        return errno.EINVAL  # the kernel would take away the machine's own files
+        return errno.EINVAL  # never detach the root file system
     if os.geteuid():
         if shutil.which(HELPER) is None:
             return errno.EPERM
-        command = [HELPER, "-u", *(["-z"] if flags & DETACH else []), "--", str(folder)]
-        done = subprocess.run(  # noqa: S603 - the program of the system, found in PATH
+        command = [HELPER, "-u", *(["-z"] if flags & MNT_DETACH else []), "--", str(folder)]
+        done = subprocess.run(  # noqa: S603 - a system program from PATH
             command, stderr=subprocess.PIPE, timeout=HELPER_TIMEOUT_S, check=False
         )
         if not done.returncode:
@@ -293,16 +293,16 @@ def _unmount(folder: Path, flags: int = 0) -> int:
 
 
 def set_readahead(folder: Path) -> None:
-    """Let the kernel read ahead while a program takes what it has; only root may, and without it all works, too."""
+    """Increase the kernel's readahead. This is best effort: only root can, and it affects only speed."""
     for found in mounts():
         if found.folder == folder:
-            place = Path(f"/sys/class/bdi/0:{found.number}/read_ahead_kb")
+            setting = Path(f"/sys/class/bdi/0:{found.number}/read_ahead_kb")
             with contextlib.suppress(OSError):
-                place.write_text(str(READAHEAD_KIB), encoding="ascii")
+                setting.write_text(str(READAHEAD_KIB), encoding="ascii")
 
 
 def _users(folder: Path) -> str:
-    """Return the first programs that use a folder, as far as this user may see them."""
+    """Name up to three processes that use a mount, among those that this user can inspect."""
     return ", ".join(f"{name} ({pid})" for pid, name in _using(str(folder)))
 
 
@@ -312,9 +312,9 @@ def _using(folder: str) -> Iterator[tuple[str, str]]:
         if not process.name.isdecimal():
             continue
         with contextlib.suppress(OSError):
-            places = [process / "cwd", process / "root", *(process / "fd").iterdir()]
-            used = (str(place.readlink()) for place in places)
-            if any(place == folder or place.startswith(folder + "/") for place in used):
+            links = [process / "cwd", process / "root", *(process / "fd").iterdir()]
+            used = (str(link.readlink()) for link in links)
+            if any(path == folder or path.startswith(folder + "/") for path in used):
                 yield process.name, (process / "comm").read_text(encoding="utf-8", errors="replace").strip()
                 count += 1
                 if count >= 3:
@@ -322,5 +322,5 @@ def _using(folder: str) -> Iterator[tuple[str, str]]:
 
 
 def _error(number: int, doing: str, folder: Path) -> LocalFileError:
-    hint = "; only root may, or use fusermount3 as a user" if number == errno.EPERM else ""
+    hint = "; this requires CAP_SYS_ADMIN, or fusermount3 for a user other than root" if number == errno.EPERM else ""
     return LocalFileError(f"cannot {doing} {str(folder)!r}: {os.strerror(number)}{hint}")

@@ -1,4 +1,4 @@
-"""What may stand after `-o`, on the command line and in /etc/fstab. Pure."""
+"""Parse mount options and sources, from the command line and from /etc/fstab. No I/O."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any, Final
 from dfs.config import parse_duration, parse_size
 from dfs.errors import ConfigError, DfsError
 
-TIMEOUT_S: Final = 30.0  # after which a call to the cluster that does not answer is an error
+TIMEOUT_S: Final = 30.0  # for one request to the cluster
 TIMEOUT_MIN_S: Final = 1.0
-MEMORY_SIZE: Final = 256 * 1024 * 1024  # bytes that may wait to be stored
+MEMORY_SIZE: Final = 256 * 1024 * 1024  # limit of dirty data, in bytes
 MEMORY_SIZE_MIN: Final = 1024 * 1024
 DEFAULT_LABEL: Final = "dfs"  # in a source such as dfs:/projects, it stands for any cluster
 # Generic options of mount(8) that have no effect here: a mount is always nosuid and nodev, stores no access times, and
@@ -27,28 +27,26 @@ _WORD: Final = re.compile(r'(?:"[^"]*"|[^,])+')  # a quoted value may contain co
 
 @dataclass(frozen=True, slots=True)
 class MountOptions:
-    """`is_shared`: users other than the one who mounts may enter, too; None: they may when root mounts. `is_async`:
-    `close` does not wait until what was written is stored. `has_locks`: locks hold over all machines, not on this one
-    only. `has_programs`: files can be run as programs. `is_patient`: a cluster that does not answer is waited for."""
+    """The field names are part of the handover format (`Task.to_text`): do not rename them."""
 
     is_read_only: bool = False
-    is_shared: bool | None = None
-    is_async: bool = False
+    is_shared: bool | None = None  # allow_other; None: only if root mounts
+    is_async: bool = False  # `close` does not wait for the commit
     timeout_s: float = TIMEOUT_S
     memory_size: int = MEMORY_SIZE
-    has_locks: bool = True
+    has_locks: bool = True  # locks are cluster-wide instead of local to the mount
     config: str = ""
     log: str = ""
-    has_programs: bool = True
-    is_patient: bool = False
+    has_programs: bool = True  # exec
+    is_patient: bool = False  # wait: retry until the cluster is reachable
     follows_symlinks: bool = True
     is_remount: bool = False
-    selinux: tuple[str, ...] = ()
+    selinux: tuple[str, ...] = ()  # whole options, such as context=...
 
 
 def _parse_locks(text: str) -> bool:
     if text not in ("global", "local"):
-        raise ConfigError("locks are global or local")
+        raise ConfigError("expected global or local")
     return text == "global"
 
 
@@ -128,7 +126,5 @@ def parse_options(text: str, defaults: MountOptions) -> MountOptions:
             raise ConfigError(f"unknown mount option {word!r}; valid options: {', '.join(NAMES)}")
     options = replace(defaults, **found)
     if options.timeout_s < TIMEOUT_MIN_S or options.memory_size < MEMORY_SIZE_MIN:
-        raise ConfigError(
-            f"a mount needs at least {TIMEOUT_MIN_S:g} s of timeout and {MEMORY_SIZE_MIN} bytes of memory"
-        )
+        raise ConfigError(f"timeout must be at least {TIMEOUT_MIN_S:g} s and memory at least {MEMORY_SIZE_MIN} bytes")
     return options

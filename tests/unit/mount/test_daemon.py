@@ -1,4 +1,4 @@
-"""What `dfs mount` does with a folder that is mounted already."""
+"""Mount point checks, unmounting, the mount helpers, and failed or cancelled mounts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WAIT_S = 60.0
 
 @pytest.fixture
 def detached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    """Let `tmp_path`/mounted look mounted; return what is taken away."""
+    """Simulate a mount on `tmp_path`/mounted, and return the list of detached paths."""
     folder, found = tmp_path / "mounted", list[Path]()
     folder.mkdir()
     (tmp_path / "link").symlink_to(folder)
@@ -38,7 +38,7 @@ def detached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
 
 def answer(monkeypatch: pytest.MonkeyPatch, folder: Path, number: int) -> None:
-    """Let questions about a folder end with an error."""
+    """Make the next `stat` of a directory fail."""
     stat = Path.stat
 
     def fail(path: Path, **named: Any) -> os.stat_result:
@@ -51,38 +51,36 @@ def answer(monkeypatch: pytest.MonkeyPatch, folder: Path, number: int) -> None:
     monkeypatch.setattr(Path, "stat", fail)
 
 
-def test_a_folder_whose_cluster_does_not_answer_stays_mounted(
+def test_mount_with_an_unreachable_cluster_is_not_detached(
     tmp_path: Path, detached: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer(monkeypatch, tmp_path / "mounted", errno.ETIMEDOUT)
     with pytest.raises(AlreadyExists):
-        daemon.check_folder(tmp_path / "mounted")
+        daemon.check_mount_point(tmp_path / "mounted")
     assert detached == []
 
 
-def test_a_folder_whose_server_is_gone_is_taken_away_under_each_of_its_names(
+def test_dead_mount_is_detached_through_a_symlink(
     tmp_path: Path, detached: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer(monkeypatch, tmp_path / "mounted", errno.ENOTCONN)
-    assert daemon.check_folder(tmp_path / "link") == tmp_path / "mounted"
+    assert daemon.check_mount_point(tmp_path / "link") == tmp_path / "mounted"
     assert detached == [tmp_path / "mounted"]
 
 
-def test_nothing_is_mounted_over_the_files_of_the_machine_or_taken_away_there(tmp_path: Path) -> None:
+def test_root_directory_is_never_mounted_on_or_detached(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("/")
-    with pytest.raises(InvalidArgument, match="own files"):
-        daemon.check_folder(tmp_path / "link")
+    with pytest.raises(InvalidArgument, match="root file system"):
+        daemon.check_mount_point(tmp_path / "link")
     with pytest.raises(LocalFileError):
         detach(Path("/"))
 
 
 @pytest.mark.parametrize("is_lazy", [False, True])
-def test_what_dfs_has_not_mounted_is_not_taken_away(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lazy: bool
-) -> None:
+def test_unmount_refuses_other_file_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lazy: bool) -> None:
     taken = list[Path]()
     monkeypatch.setattr(device, "_unmount", lambda folder, _flags=0: taken.append(folder))
-    with pytest.raises(InvalidArgument, match="not a folder that dfs has mounted"):
+    with pytest.raises(InvalidArgument, match="not a dfs mount point"):
         unmount(tmp_path, is_lazy=is_lazy)
     assert not taken
 
@@ -90,7 +88,7 @@ def test_what_dfs_has_not_mounted_is_not_taken_away(
 @pytest.mark.parametrize(
     ("number", "is_taken"), [(0, True), (errno.ENOTCONN, True), (errno.EOPNOTSUPP, True), (errno.EDQUOT, False)]
 )
-def test_a_folder_stays_while_something_in_it_cannot_be_stored(
+def test_unmount_fails_while_dirty_data_cannot_be_committed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, is_taken: bool
 ) -> None:
     def stored(_folder: Path, _name: str) -> bytes:
@@ -108,14 +106,14 @@ def test_a_folder_stays_while_something_in_it_cannot_be_stored(
 
 
 @pytest.mark.parametrize(("secret", "log"), [("folder/secret", "log"), ("secret", "folder/below/log")])
-def test_no_folder_is_hidden_whose_files_its_own_server_needs(tmp_path: Path, secret: str, log: str) -> None:
+def test_mount_point_must_not_hide_the_secret_or_the_log(tmp_path: Path, secret: str, log: str) -> None:
     access = ClusterAccess("none", (f"127.0.0.1:{free_ports(1)[0]}",), tmp_path / secret)
     task = daemon.Task(access, "/", tmp_path / "folder", MountOptions(), tmp_path / log)
-    with pytest.raises(InvalidArgument, match="dfs itself needs"):
+    with pytest.raises(InvalidArgument, match="which dfs needs"):
         daemon.serve(task, lambda: None)
 
 
-def test_a_user_without_the_helper_hears_what_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_fusermount_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "mounts", lambda: [Mount(tmp_path, "memory:/", "1", "")])
     monkeypatch.setattr(device.os, "geteuid", lambda: 1000)
     monkeypatch.setenv("PATH", "")
@@ -123,7 +121,7 @@ def test_a_user_without_the_helper_hears_what_is_missing(tmp_path: Path, monkeyp
         unmount(tmp_path)
 
 
-def test_a_user_hears_why_the_helper_unmounts_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fusermount_error_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "mounts", lambda: [Mount(tmp_path, "memory:/", "1", "")])
     monkeypatch.setattr(device.os, "geteuid", lambda: 1000)
     helper = tmp_path / device.HELPER
@@ -137,7 +135,7 @@ def test_a_user_hears_why_the_helper_unmounts_nothing(tmp_path: Path, monkeypatc
 @pytest.mark.parametrize(
     ("source", "path"), [("dfs:/projects", "/projects"), ("dfs:/12:30", "/12:30"), ("/12:30", "/12:30"), ("dfs", "/")]
 )
-def test_the_helper_of_mount_takes_the_whole_path(monkeypatch: pytest.MonkeyPatch, source: str, path: str) -> None:
+def test_mount_helper_passes_the_whole_path(monkeypatch: pytest.MonkeyPatch, source: str, path: str) -> None:
     monkeypatch.setattr("sys.argv", ["mount.dfs", source, "folder", "-no", "rw", "-t", "dfs", "-owait"])
     monkeypatch.setattr("dfs.cli.main.main", sys.exit)
     with pytest.raises(SystemExit):
@@ -175,13 +173,13 @@ def test_fusermount_receives_the_flags_and_the_selinux_context(tmp_path: Path) -
 
 
 def test_fake_mount_creates_no_mount_point(tmp_path: Path) -> None:
-    assert not daemon.check_folder(tmp_path / "new", is_fake=True).exists()
+    assert not daemon.check_mount_point(tmp_path / "new", is_fake=True).exists()
     with pytest.raises(NotFound):
-        daemon.check_folder(tmp_path / "missing" / "new", is_fake=True)
+        daemon.check_mount_point(tmp_path / "missing" / "new", is_fake=True)
 
 
 def cluster_that_does_not_run(tmp_path: Path) -> Path:
-    """Return the cluster.ini of one."""
+    """Write a cluster.ini whose master is not running."""
     (tmp_path / "secret").write_text("x" * 64)
     (tmp_path / "secret").chmod(0o600)
     config = tmp_path / "cluster.ini"
@@ -193,7 +191,7 @@ def cluster_that_does_not_run(tmp_path: Path) -> Path:
     return config
 
 
-def test_a_folder_that_was_made_for_a_mount_that_failed_is_gone_again(tmp_path: Path) -> None:
+def test_failed_mount_removes_the_mount_point_that_it_created(tmp_path: Path) -> None:
     config = cluster_that_does_not_run(tmp_path)
     command = [sys.executable, "-m", "dfs", "--config", str(config), "--timeout", "1", "mount", str(tmp_path / "new")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -204,7 +202,7 @@ def test_a_folder_that_was_made_for_a_mount_that_failed_is_gone_again(tmp_path: 
 
 @pytest.fixture
 def is_interruptible() -> Iterator[None]:
-    """Let programs hear of Ctrl-C that are started here: those of a shell's background job do not."""
+    """Enable SIGINT for child processes: a shell's background job inherits SIG_IGN."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -215,7 +213,7 @@ def is_interruptible() -> Iterator[None]:
     ("number", "code", "is_in_foreground"),
     [(signal.SIGTERM, 143, False), (signal.SIGINT, 130, False), (signal.SIGTERM, 143, True)],
 )
-def test_a_mount_that_waits_for_its_cluster_can_be_given_up(
+def test_signal_cancels_a_waiting_mount(
     tmp_path: Path, number: signal.Signals, code: int, is_in_foreground: bool
 ) -> None:
     config, folder = cluster_that_does_not_run(tmp_path), tmp_path / "new"
@@ -241,9 +239,7 @@ def read(path: Path) -> str:
     return path.read_text(encoding="utf-8") if path.exists() else ""
 
 
-def test_who_may_not_open_the_device_of_the_kernel_hears_the_way_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(device, "DEVICE", tmp_path)  # nobody can open a directory for writing, not even root
+def test_inaccessible_fuse_device_gives_a_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(device, "DEVICE", tmp_path)  # even root cannot open a directory for writing
     with pytest.raises(ConfigError, match="chmod 666"):
         device.mount(tmp_path, "memory:/")

@@ -1,4 +1,4 @@
-"""The process behind the servers of a folder outlives them, whatever happens at the same time."""
+"""The supervisor survives its daemons, also when signals race with their exit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dfs.mount.options import MountOptions
 KERNEL = [int(number) for number in re.findall(r"\d+", platform.release())[:2]]
 HOLDER = """
 import os, signal, sys
-from dfs.mount.holder import Holder, new_held
+from dfs.mount.holder import Supervisor, new_held
 
 wait = os.waitpid
 
@@ -34,14 +34,14 @@ def serve(held):
         os.kill(os.getpid(), signal.SIGKILL)
 
 os.waitpid = waitpid
-signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # as some programs do that start others
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # as inherited from some parents
 held = new_held()
 held.device, held.can_resend = os.open(os.devnull, os.O_RDONLY), True
-sys.exit(Holder(serve, lambda _held: [], held).hold())
+sys.exit(Supervisor(serve, lambda _held: [], held).run())
 """
 
 
-def test_a_signal_that_comes_when_a_server_has_just_died_reaches_the_next_one() -> None:
+def test_signal_between_two_daemons_reaches_the_second() -> None:
     done = subprocess.run([sys.executable, "-c", HOLDER], capture_output=True, text=True, check=False, timeout=30)
     assert done.returncode == 0, done.stderr
 
@@ -50,10 +50,10 @@ HANGING = """
 import ctypes, os, signal, sys, threading, time
 if sys.argv[2] == "old" and hasattr(os, "pidfd_open"):
     del os.pidfd_open
-from dfs.mount.holder import Holder, new_held
+from dfs.mount.holder import Supervisor, new_held
 
 def serve(held):
-    if held.death_count:
+    if held.crash_count:
         print(open(f"/proc/{os.getppid()}/task/{os.getppid()}/children").read().split()[0] == open(sys.argv[1]).read())
         sys.stdout.flush()
         os.kill(int(open(sys.argv[1]).read()), signal.SIGKILL)
@@ -65,16 +65,14 @@ def serve(held):
 
 held = new_held()
 held.device, held.can_resend = os.open(os.devnull, os.O_RDONLY), True
-sys.exit(Holder(serve, lambda _held: [], held).hold())
+sys.exit(Supervisor(serve, lambda _held: [], held).run())
 """
 
 
 @pytest.mark.parametrize("python", ["new", "old"])  # old: built for older systems, as conda-forge's
-@pytest.mark.skipif(platform.machine() != "x86_64", reason="the number of the system call is another one")
-@pytest.mark.skipif(KERNEL < [6, 9], reason="there the kernel cannot send requests again")
-def test_the_next_server_begins_though_a_thread_of_the_last_one_hangs_in_the_kernel(
-    tmp_path: Path, python: str
-) -> None:
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="the system call number is specific to x86-64")
+@pytest.mark.skipif(KERNEL < [6, 9], reason="resending requests requires Linux 6.9")
+def test_daemon_restarts_while_an_old_thread_hangs(tmp_path: Path, python: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", HANGING, tmp_path / "pid", python],
         capture_output=True,
@@ -87,7 +85,7 @@ def test_the_next_server_begins_though_a_thread_of_the_last_one_hangs_in_the_ker
 
 RESTARTED = """
 import os, signal, sys, time
-from dfs.mount.holder import Holder, new_held
+from dfs.mount.holder import Supervisor, new_held
 
 def serve(held):
     os.write(1, b"served\\n")
@@ -99,11 +97,11 @@ def serve(held):
 
 held = new_held()
 held.device, held.can_resend = os.open(os.devnull, os.O_RDONLY), True
-sys.exit(Holder(serve, lambda _held: [*sys.argv[2:]], held).hold())
+sys.exit(Supervisor(serve, lambda _held: [*sys.argv[2:]], held).run())
 """
 
 
-def test_an_installed_version_takes_over_only_if_its_servers_can_begin(tmp_path: Path) -> None:
+def test_upgrade_requires_a_successful_trial_run(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("x" * 64)
     secret.chmod(0o600)

@@ -1,4 +1,4 @@
-"""Options of a mount, as people and /etc/fstab write them, and the error numbers that programs get."""
+"""Parsing of mount options, and the mapping of errors to errno."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from dfs.mount.error_numbers import error_number
 from dfs.mount.options import NAMES, MountOptions, parse_options
 
 
-def test_options_are_taken_from_the_list() -> None:
+def test_options_are_parsed() -> None:
     found = parse_options("ro,timeout=5s,memory=64MiB,config=/etc/dfs/cluster.ini", MountOptions())
     assert found == MountOptions(is_read_only=True, timeout_s=5, memory_size=64 << 20, config="/etc/dfs/cluster.ini")
 
 
-def test_words_for_others_are_passed_over() -> None:
+def test_options_for_mount_and_systemd_are_ignored() -> None:
     assert parse_options("defaults,_netdev,nofail,x-systemd.automount,rw", MountOptions()) == MountOptions()
 
 
-def test_what_the_user_option_of_fstab_implies_is_taken() -> None:
+def test_options_implied_by_user_are_applied() -> None:
     implied = "noexec,nosuid,nodev,user"  # as mount(8) passes it on
     assert parse_options(implied, MountOptions()) == MountOptions(has_programs=False)
     assert parse_options(f"{implied},exec", MountOptions()) == MountOptions()
@@ -56,7 +56,7 @@ def test_help_lists_every_option() -> None:
 @pytest.mark.parametrize(
     "text", ["colour=red", "ro=yes", "timeout", "timeout=soon", "timeout=0.1s", "close=1", "memory=1KiB"]
 )
-def test_what_is_wrong_is_refused(text: str) -> None:
+def test_invalid_option_is_refused(text: str) -> None:
     with pytest.raises(errors.ConfigError):
         parse_options(text, MountOptions())
 
@@ -76,5 +76,5 @@ def test_what_is_wrong_is_refused(text: str) -> None:
         (ValueError("a bug"), errno.EIO),
     ],
 )
-def test_errors_have_the_numbers_that_programs_know(error: Exception, number: int) -> None:
+def test_errors_map_to_errno(error: Exception, number: int) -> None:
     assert error_number(error) == number
