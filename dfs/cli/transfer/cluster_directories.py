@@ -68,14 +68,20 @@ def check_fetched(cli: Cli, remote: str, local: Path, rules: Rules) -> None:
     _check_apart(_own_mounts(cli, Path(os.path.realpath(local))), local, remote, rules, is_storing=False)
 
 
+def check_download_target(cli: Cli, local: Path) -> None:
+    """Raise `LocalError` if `local` is in a node's data directory."""
+    place = Path(os.path.realpath(local))
+    if enclosing := _node_directories(cli, place.is_relative_to, with_run_dir=False):
+        raise LocalError(f"{str(local)!r} is in the node data directory {str(enclosing[0])!r}; choose another target")
+
+
 def download_rules(cli: Cli, remote: str, local: Path, rules: Rules) -> tuple[Rules, list[Path]]:
     """Return `rules` extended to exclude the directories that an upload of `local` skips, and those directories.
 
     Raise `LocalError` if `local` is in a node's data directory, or in the source as seen through a mount.
     """
+    check_download_target(cli, local)
     place = Path(os.path.realpath(local))
-    if enclosing := _node_directories(cli, place.is_relative_to, with_run_dir=False):
-        raise LocalError(f"{str(local)!r} is in the node data directory {str(enclosing[0])!r}; choose another target")
     own = _own_mounts(cli, place, with_unresponsive=True)
     _check_apart(own, local, remote, rules, is_storing=False)
     skipped = [*_inside(place, (folder for folder, _ in own)), *_data_folders(cli, place)]
