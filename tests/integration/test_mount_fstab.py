@@ -81,6 +81,13 @@ def test_mount_all_mounts_an_entry_once(run: Script, source: str) -> None:
     assert not done.stderr
 
 
+@pytest.mark.parametrize("source", ["dfs:projects", "other:/projects"])
+def test_commands_recognise_an_entry_as_a_mount_of_their_cluster(run: Script, source: str) -> None:
+    done = run('mount "$M"; ! dfs moveFromLocal -f "$M/file" /projects/file; cat "$M/file"', source=source)
+    assert done.stdout == "text\n"
+    assert "itself" in done.stderr
+
+
 @pytest.mark.parametrize(("options", "output"), [("defaults", "text\n"), ("no_allow_other", "denied\n")])
 def test_no_allow_other_keeps_other_users_out(run: Script, options: str, output: str) -> None:
     script = 'mount "$M"; cd "$M"; setpriv --reuid 65534 --regid 65534 --clear-groups cat file || echo denied'

@@ -166,7 +166,7 @@ def down_verb(cli: Cli, grace_s: float) -> None:
         hint = cli.way_out_of_folder()
         output.line(f"cluster {config.name!r} does not run on this machine{f'; {hint}' if hint else ''}")
     for found in mounts():
-        if found.source.startswith(f"{config.name}:") and os.geteuid() in (0, found.user):
+        if found.may_belong_to(config.name) and os.geteuid() in (0, found.user):
             folder = str(found.folder)
             way = f"dfs umount {shell_quote(folder)}"
             output.line(f"still mounted: {output.display(folder)} (to take it away: {way})")

@@ -44,13 +44,12 @@ def _own_mounts(cli: Cli, place: Path, *, with_unresponsive: bool = False) -> li
     own = []
     for mount in mounts():
         if place.is_relative_to(mount.folder) or mount.folder.is_relative_to(place):
-            name, _, path = mount.source.partition(":")
             try:
-                is_own = name == cli.access()[0].cluster and shows(cli.client, mount.folder, path)
+                is_own = mount.may_belong_to(cli.access()[0].cluster) and shows(cli.client, mount.folder, mount.path)
             except (DfsError, OSError):  # an upload reports the error when it reaches the mount point
                 is_own = with_unresponsive
             if is_own:
-                own.append((mount.folder, path))
+                own.append((mount.folder, mount.path))
     return own
 
 

@@ -54,3 +54,12 @@ def test_a_folder_that_is_mounted_at_boot_waits_for_the_cluster() -> None:
         assert parse_options(options, MountOptions()).is_patient
     assert len(in_unit) == 1
     assert "x-systemd.mount-timeout=infinity" in line, "systemd gives up after 90 seconds"
+
+
+def test_mount_unit_stops_after_its_users_and_before_the_local_servers() -> None:
+    """systemd orders each instance of a template after the slice system-TEMPLATE.slice."""
+    units = {unit.stem: unit.read_text("utf-8") for unit in UNITS}
+    assert "\nBefore=remote-fs.target\n" in units["dfs-mount@"]
+    assert "\nSlice=" not in units["dfs-mount@"]
+    for name in ("dfs-master@", "dfs-chunk@"):
+        assert "\nBefore=system-dfs\\x2dmount.slice\n" in units[name]
