@@ -20,7 +20,7 @@ from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, LocalError, exit_code_of
 from dfs.cli.group import Subverbs, Verb, json_option, pass_cli
 from dfs.cli.operands import REMOTE
-from dfs.cli.transfer.targets import check_inherited, is_stdout
+from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.admin import MasterAnswer
 from dfs.client.local_files import is_special, local_error, replacing
 from dfs.clock import Deadline
@@ -247,7 +247,8 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     from dfs.raft.folder import read_folder
 
     file = "-" if is_stdout(file) else file
-    check_inherited(Path(file))
+    if file != "-":
+        check_target(cli, Path(file))
     is_file = file != "-" and not is_special(Path(file))
     if is_file and not force and Path(file).exists():
         raise LocalError(f"{file!r} exists; add -f to replace it")

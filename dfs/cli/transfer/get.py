@@ -20,10 +20,10 @@ from dfs.cli.exit_codes import LocalError, TargetExists
 from dfs.cli.files.permissions import current_umask
 from dfs.cli.group import json_option, pass_cli, stale_option, verb
 from dfs.cli.operands import NewNames, TransferPath, operands, same_name, statuses
-from dfs.cli.transfer.cluster_directories import check_fetched
+from dfs.cli.transfer.cluster_directories import download_rules
 from dfs.cli.transfer.filters import PatternVerb, pattern_options
 from dfs.cli.transfer.runner import Run, run_transfer
-from dfs.cli.transfer.targets import check_inherited, is_stdout
+from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.cli.transfer.walk import local_child, remote_pages
 from dfs.client.attributes import set_local
 from dfs.client.local_files import drop_special_link, is_special, open_special, replacing, settle
@@ -55,6 +55,7 @@ def get_verb(
     An existing folder as TARGET takes the sources in under their own names. Every byte is verified; a file appears
     complete or not at all. With -f a replaced file leaves its mode and owner to the new one. A new file gets the
     execute bits of its source, subject to the umask. A device, a FIFO or /dev/fd/N is written into, never replaced.
+    The nodes' data directories and mounts of the cluster below TARGET are skipped.
     """
     typed, target = (paths, ".") if len(paths) == 1 else (paths[:-1], paths[-1])
     if not target:  # Path("") would be the current folder
@@ -69,7 +70,7 @@ def get_verb(
         sys.stdout.buffer.flush()
         failures.finish()
         return
-    check_inherited(Path(target))
+    check_target(cli, Path(target))
     sources = []
     for operand, status in statuses(cli, typed, failures):
         if status.kind is Kind.DIRECTORY and not recursive:
@@ -113,7 +114,8 @@ def getmerge_verb(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
     if len(paths) < 2:
         raise click.UsageError("give one or more remote files or directories, and the local file")
     failures = cli.failures()
-    check_inherited(Path(paths[-1]))
+    if not is_stdout(paths[-1]):
+        check_target(cli, Path(paths[-1]))
     with nullcontext(sys.stdout.buffer) if is_stdout(paths[-1]) else replacing(Path(paths[-1])) as stream:
         for operand, status in statuses(cli, paths[:-1], failures):
             found = [operand.path]
@@ -141,7 +143,10 @@ class _Fetching:
     def get_tree(self, root: str, local: Path, earlier: list[str]) -> None:
         """Fetch a tree; `earlier`: those that were fetched to there by the same command."""
         run = self.run
-        check_fetched(run.cli, root, local, self.rules)
+        rules, skipped = download_rules(run.cli, root, local, self.rules)
+        for directory in skipped:
+            run.tally.add(skipped=1)
+            run.skip(f"{directory}: skipped: this directory belongs to the cluster")
 
         def replaced_by(path: str) -> str | None:
             """Return the file of an earlier tree whose place this one would take."""
@@ -151,7 +156,7 @@ class _Fetching:
             run.do(item.path, partial(self._get_into_tree, item.file.size, item.path, item.target))
 
         def pages() -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
-            for page, items in remote_pages(run, root, local, self.rules):
+            for page, items in remote_pages(run, root, local, rules):
                 small = []
                 for item in items:
                     is_there = (self.skips_existing or self.force) and os.path.lexists(item.target)
@@ -220,6 +225,7 @@ class _Fetching:
             self.run.arrived(str(local), size)
             return
         if local.is_symlink() and self.force:
+            check_target(self.run.cli, local)
             local = Path(os.path.realpath(local))  # the user named the link: its file is replaced, the link stays
         if os.path.lexists(local) and not self.force:
             raise _exists(local)

@@ -6,7 +6,9 @@ import contextlib
 import os
 from pathlib import Path
 
+from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError
+from dfs.cli.transfer.cluster_directories import check_download_target
 from dfs.client.local_files import own_descriptor
 
 
@@ -15,7 +17,13 @@ def is_stdout(target: str) -> bool:
     return target == "-" or own_descriptor(Path(target)) == 1
 
 
-def check_inherited(target: Path) -> None:
+def check_target(cli: Cli, target: Path) -> None:
+    """Raise `LocalError` if writing to `target` could damage a node's data or one of the client's connections."""
+    _check_inherited(target)
+    check_download_target(cli, target)
+
+
+def _check_inherited(target: Path) -> None:
     """Raise `LocalError` if `target` names a descriptor that the caller did not pass to this process.
 
     That number may belong to one of the client's own connections.

@@ -629,6 +629,33 @@ def test_the_cluster_is_not_stored_in_itself(
     assert run(*back, "copy").exit_code == 0
 
 
+def test_get_does_not_overwrite_the_cluster(
+    client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8").replace("dfs-data", "me/data"))
+    protected = ("me/files/x", "me/data/m1/x", "me/data/c4/chunks/x")
+    for name in (*protected, "me/docs/x"):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text("local")
+        client.put(io.BytesIO(b"remote"), f"/{name}", parents=True)
+    (tmp_path / "x").symlink_to("me/data/m1/x")
+    monkeypatch.setattr(device, "mounts", lambda: [device.Mount(tmp_path / "me/files", "dfs:/", "1", "")])
+    monkeypatch.setattr(own_folders, "shows", lambda *_: True)
+    restored = run("get", "-r", "-f", "/me", ".")
+    assert (restored.exit_code, restored.stderr.count("belongs to the cluster")) == (0, 3)
+    assert (tmp_path / "me/docs/x").read_text() == "remote"
+    for command in (
+        "get -r -f /me/data/m1 me/data",
+        "get -f /me/docs/x me/data/m1",
+        "get -f /me/docs/x .",
+        "getmerge /me/docs me/data/m1/x",
+        "admin export -f me/data/m1/x",
+    ):
+        refused = run(*command.split())
+        assert (refused.exit_code, "node data directory" in refused.stderr) == (1, True), command
+    assert [(tmp_path / name).read_text() for name in protected] == ["local"] * 3
+
+
 def test_folders_of_another_machine_are_not_left_out_here(
     client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
