@@ -268,6 +268,8 @@ def test_client_needs_no_linux_only_interface() -> None:
         "lock /body true",
         "fsck --verify /portable",
         "status",
+        "sync tree dfs:/synced",
+        "sync dfs:/synced synced",
     ):
         without_linux(line)
     assert without_linux("cat /portable/large") == Path("large").read_bytes() == LARGE

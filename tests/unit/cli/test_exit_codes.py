@@ -478,7 +478,7 @@ def test_words_of_other_programs_get_what_their_users_want(run: Run) -> None:
         ("restore", "`dfs undelete"),
         ("search", "-name"),
         ("open", "`dfs mount"),
-        ("find", "`dfs find -name 'x'`"),
+        ("find", "`dfs find -name x`"),
         ("undelete", "`dfs trash`"),
     ):
         refused = run(typed, "x")
