@@ -1,11 +1,24 @@
-"""The replicated state of the masters: commands in, replies out, and queries beside them.
+"""The replicated namespace and chunk map: the state machine that every master builds from the Raft log.
 
-Rule 1: only `apply` changes it. Rule 2: the same commands give the same replies and the same dump on every master, also
-when one of them was loaded from a dump in between, and in every later release: what `apply` does changes only behind
-`if parts.level >= n`. Rule 3: a command that fails changed nothing and is answered; what is raised ends the master.
+`MasterState` holds the directory tree, the extent list of each file and the replica locations of each chunk, together
+with the trash, snapshots, quotas, locks, client sessions and the chunk server registry. The tables and the command
+handlers are in `dfs.master.state`.
 
-A dumped state is loaded beside the one in use, piece by piece, which then replaces it at once. Freeing the objects of a
-million files would take as long as an election, so the old state is taken apart in steps, too.
+Invariants:
+
+1. Only `apply` modifies the state; loading a checkpoint replaces it as a whole. Neither reads a clock or does I/O.
+2. `apply` is deterministic. The same log yields the same state on every master, whether or not the master loaded a
+   checkpoint in between, and in every later release. New behaviour must be gated by `if parts.level >= n`.
+3. A command that fails has no effect and returns an `ErrorReply`. An exception that escapes `apply` stops the master.
+4. A client mutation is applied at most once. A retry receives the reply that the session table stored for it.
+5. Every extent is a hole or lies within a chunk of the chunk map. Every chunk in the map is referenced by an extent of
+   a file that is live, in the trash, in a snapshot or queued for release. An unreferenced chunk becomes garbage.
+
+Error text is replicated too, because the session table stores error replies. From feature level 2 on, the text affects
+no decision and may differ between releases. For feature level 1, see `dfs.master.state.level1_errors`.
+
+A checkpoint is loaded incrementally while the current state stays in use, and is then swapped in atomically. The old
+state is also freed incrementally: freeing a million files in one step would take as long as an election timeout.
 """
 
 from __future__ import annotations
@@ -28,12 +41,12 @@ from dfs.feature_level import (
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, writer_of
 from dfs.master.state import (
+    atomic_commits,
     attribute_commands,
     checkpoint,
     commands,
     content_commands,
     extents,
-    joint_commits,
     lock_commands,
     quotas,
     server_commands,
@@ -47,6 +60,7 @@ from dfs.master.state.chunkmap import ChunkMap
 from dfs.master.state.directory_walk import directories_page
 from dfs.master.state.file_walk import PATHS_SIZE_MAX, WalkPage, entries_after, walk_page
 from dfs.master.state.inline import InlineTable
+from dfs.master.state.level1_errors import stored_text
 from dfs.master.state.namespace import FIRST_ID, shown, status_of, statuses_of
 from dfs.master.state.nodes import Directory, File, Node
 from dfs.master.state.parts import TIME_MAX_MS, StateParts, check_invariants
@@ -59,7 +73,7 @@ from dfs.net.parts import FileStatus, ListedDirectory, QuotaStatus, SnapshotStat
 from dfs.paths import SNAPSHOTS_MARK
 
 MessageT = TypeVar("MessageT", bound=m.Message)
-XATTRS_PAGE_MAX = 1024 * 1024  # bytes of extended attributes in one page of a listing: it must fit into a frame
+XATTRS_PAGE_MAX = 1024 * 1024  # bytes of extended attributes per listing page, so that the reply fits in a frame
 TRASH_KEEP_MS = 3 * 24 * 60 * 60 * 1000
 REPLICATION = 3
 
@@ -102,14 +116,14 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     commands.BeginLife: server_commands.begin_life,
     commands.GiveUpWrites: server_commands.give_up_writes,
     commands.MoveInline: server_commands.move_inline,
-    m.CommitTogether: joint_commits.commit_together,
+    m.CommitTogether: atomic_commits.commit_together,
     m.LockFile: lock_commands.lock_file,
     m.UnlockFile: lock_commands.unlock_file,
     m.KeepLocks: lock_commands.keep_locks,
     commands.ExpireLocks: lock_commands.expire_locks,
 }
 MUTATIONS: frozenset[type[m.Message]] = frozenset(kind for kind in _HANDLERS if issubclass(kind, m.Mutation))
-SINCE: dict[type[m.Message], int] = {  # the level that a command needs, where it is not the first one
+SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command that needs more than level 1
     commands.BeginLife: LEVEL_WRITERS,
     commands.GiveUpWrites: LEVEL_WRITERS,
     commands.MoveInline: LEVEL_INLINE,
@@ -122,7 +136,7 @@ SINCE: dict[type[m.Message], int] = {  # the level that a command needs, where i
     commands.ExpireLocks: LEVEL_LOCKS,
 }
 
-CONDITIONS: dict[type[m.Message], tuple[str, ...]] = {  # fields that older masters would pass over
+CONDITIONS: dict[type[m.Message], tuple[str, ...]] = {  # precondition fields that level 1 masters would ignore
     m.CommitFile: ("version",),
     m.AppendExtents: ("inode",),
     m.Delete: ("inode", "version"),
@@ -131,61 +145,68 @@ CONDITIONS: dict[type[m.Message], tuple[str, ...]] = {  # fields that older mast
 
 
 class MasterState:
-    """The state machine of `dfs.raft.replicated_log`. One thread; queries see the state between two commands.
+    """The namespace and chunk map, as a state machine for `dfs.raft.replicated_log`.
 
-    The two options must be the same on all masters until a `SetOptions` command replaces them: leave the defaults, and
-    let the leader propose its configuration.
+    Not thread-safe. Queries run on the thread that applies commands, so they never see a partly applied command.
+
+    The constructor options must be equal on all masters until a `SetOptions` command replaces them. Production code
+    should keep the defaults and let the leader propose its configuration.
     """
 
     def __init__(self, *, trash_keep_ms: int = TRASH_KEEP_MS, replication: int = REPLICATION) -> None:
         self._parts = StateParts(trash_keep_ms, replication)
-        self._applied = 0  # commands since the start of this process; notices changes during a dump
-        self.on_change: Callable[[m.Message | None], None] | None = None  # hears of what was done; None: all is another
-        self.fault: str | None = None  # the traceback of the last bug met in a handler; the daemon logs it
+        self._applied = 0  # commands applied by this process; used to detect a change during a dump
+        # Called with each command that succeeded, or with None after a checkpoint replaced the whole state.
+        self.on_change: Callable[[m.Message | None], None] | None = None
+        self.fault: str | None = None  # traceback of the last unexpected exception in a handler; the daemon logs it
 
     @property
     def level(self) -> int:
-        """The common level of all nodes (dfs.feature_level)."""
+        """The feature level of the cluster (dfs.feature_level)."""
         return self._parts.level
 
     @property
     def is_untouched(self) -> bool:
-        """Whether there never was a file or directory."""
+        """Whether no file or directory has ever been created."""
         return self._parts.namespace.next_id == FIRST_ID
 
     def require_level(self, command: m.Message) -> None:
-        """Raise `Unsupported` for what not all masters may understand: it must not get into the log yet. Likewise
-        `InvalidArgument` for what they would not refuse there, though it does harm."""
+        """Validate a command before the leader proposes it.
+
+        Raise `Unsupported` if it needs a higher feature level than the cluster has. Raise `InvalidArgument` for a
+        malformed ACL, which `apply` itself has to accept for compatibility with existing logs.
+        """
         needed = SINCE.get(type(command), LEVEL_FIRST)
         if any(getattr(command, field) for field in CONDITIONS.get(type(command), ())):
             needed = max(needed, LEVEL_ATTRIBUTES)
         if needed > self._parts.level:
             raise errors.Unsupported(
-                f"{type(command).__name__} needs all nodes to run the new release: finish the upgrade (dfs admin "
-                "finish-upgrade)"
+                f"{type(command).__name__} requires all nodes to run the new release; finish the upgrade with "
+                "`dfs admin finish-upgrade`"
             )
         check_new(command)
 
     def followed(self, message: MessageT) -> MessageT:
-        """Return a message with the paths that its paths lead to, through symbolic links; raise `LinkLoop`."""
+        """Return `message` with the symbolic links in its paths resolved; raise `LinkLoop` or `NotFound`."""
         return followed(self._parts, message)
 
     # --- commands
 
     def apply(self, now_ms: int, command: m.Message) -> m.Message:
-        """Apply one command at the leader's time; return its reply or an `ErrorReply`.
+        """Apply one command at the leader's time `now_ms`; return its reply or an `ErrorReply`.
 
-        What it raises ends this master, which replays the log: `VersionMismatch`, with nothing applied, for what is no
-        command here; `MemoryError` and `RecursionError`, which the others do not meet, maybe in the midst of a command.
+        An exception stops this master, which replays the log on restart. `VersionMismatch` means that the command is
+        unknown to this release and nothing was applied. `MemoryError` and `RecursionError` are local to this master and
+        may leave a command partly applied.
         """
         handler = _HANDLERS.get(type(command))
         if handler is None:
-            raise errors.VersionMismatch(f"{type(command).__name__} in the log is no command here; {commands.UPGRADE}")
+            raise errors.VersionMismatch(f"unknown command {type(command).__name__} in the log; {commands.UPGRADE}")
         parts = self._parts
         self._applied += 1
         try:
             if not 0 <= now_ms <= TIME_MAX_MS:
-                raise errors.InvalidArgument(f"the command's time {now_ms} ms is not between 1970 and the year 9999")
+                raise errors.InvalidArgument(f"command timestamp {now_ms} ms is not between 1970 and the year 9999")
             parts.tick(now_ms)
             apply = self._apply_once if isinstance(command, m.Mutation) else self._run
             reply = apply(command, handler)
@@ -194,15 +215,15 @@ class MasterState:
             return m.ErrorReply.of(error)
         except (MemoryError, RecursionError):
             raise
-        except Exception as error:  # noqa: BLE001 - one that escaped would be re-applied by the log for ever
-            # Every master meets a bug alike, so the log must go on.
+        except Exception as error:  # noqa: BLE001 - otherwise the same entry would crash every restart
+            # A bug in a handler hits all masters identically, so they can all continue with the next entry.
             self.fault = "".join(traceback.format_exception(error))
-            text = f"{type(command).__name__} met a bug in the master ({type(error).__name__}); see its log"
+            text = f"internal error in {type(command).__name__} ({type(error).__name__}); see the master's log"
             return m.ErrorReply.of(errors.InternalError(text))
         return reply
 
     def apply_encoded(self, command: bytes) -> m.Message:
-        """Apply a log entry, as `apply` does; raise `VersionMismatch` for one that a newer program wrote."""
+        """Decode and apply a log entry; raise `VersionMismatch` if it needs a newer release."""
         return self.apply(*commands.decode_command(command))
 
     def _apply_once(self, command: Any, handler: Callable[[StateParts, Any], m.Message]) -> m.Message:
@@ -216,11 +237,11 @@ class MasterState:
             parts.tails.check_sealed(found)
             reply = handler(parts, found)
         except errors.TailOpen:
-            raise  # no result: nothing was applied, and the same call comes again
+            raise  # not stored in the session: the leader seals the tail and proposes the same call again
         except errors.DfsError as error:
-            reply = m.ErrorReply.of(error)
+            reply = m.ErrorReply(error.code, stored_text(error.message, parts.level), error.details)
             if error.code == errors.Overloaded.code:
-                return reply  # no result: nothing was applied, and the same call comes again
+                return reply  # not stored in the session: the client retries the same call
         else:
             if self.on_change is not None:
                 self.on_change(found)
@@ -239,22 +260,23 @@ class MasterState:
     # --- dump and load
 
     def dump(self) -> Iterator[bytes]:
-        """Yield the state in pieces of bounded size.
+        """Serialize the state as a sequence of bounded-size pieces.
 
-        Nothing may be applied meanwhile (`InternalError` when it was): dump in a forked child, or in one go.
+        Raise `InternalError` if a command is applied meanwhile. Dump in a forked child, or without interruption.
         """
         applied = self._applied
         for piece in checkpoint.dump(self._parts):
             yield piece
             if applied != self._applied:
                 raise errors.InternalError(
-                    "a command was applied during a dump; dump in a forked child or without a pause"
+                    "a command was applied during a dump; dump in a forked child or without interruption"
                 )
 
     def load(self, pieces: Iterable[bytes]) -> None:
-        """Replace the state by a dumped one; raise `StorageCorrupt` and change nothing when it is damaged.
+        """Replace the state with a checkpoint.
 
-        Likewise `VersionMismatch` when a newer program dumped it.
+        Raise `StorageCorrupt` if it is damaged and `VersionMismatch` if it needs a newer release. In both cases the
+        current state is unchanged.
         """
         loading = self.begin_load(pieces)
         while not loading.step():
@@ -262,9 +284,9 @@ class MasterState:
         loading.install()
 
     def begin_load(self, pieces: Iterable[bytes]) -> StateLoading:
-        """Return the steps that load a dumped state beside this one and then replace it; commands may go on meanwhile.
+        """Start loading a checkpoint incrementally, while the current state stays in use.
 
-        Pieces are taken when the steps need them. What goes on is lost at the exchange, as with `load`.
+        `pieces` is consumed lazily. The effects of commands applied meanwhile are discarded by `StateLoading.install`.
         """
         return StateLoading(pieces, self._exchange)
 
@@ -276,14 +298,14 @@ class MasterState:
         return old
 
     def check_invariants(self) -> None:
-        """Raise AssertionError with the story unless all parts agree. O(state): for tests and fsck."""
+        """Raise AssertionError if the state is inconsistent. Takes O(state) time; meant for tests and fsck."""
         check_invariants(self._parts)
 
     # --- queries
 
     @property
     def clock_ms(self) -> int:
-        """The state clock: the latest leader's time that a command brought; it never goes back."""
+        """The state clock: the highest leader timestamp of any applied command. It never decreases."""
         return self._parts.clock_ms
 
     @property
@@ -292,7 +314,7 @@ class MasterState:
 
     @property
     def replication(self) -> int:
-        """The default for files that are created without one."""
+        """The default replication factor for new files."""
         return self._parts.replication
 
     @property
@@ -302,40 +324,46 @@ class MasterState:
 
     @property
     def horizon_ms(self) -> int:
-        """A chunk allocated before it that is not known now will never be."""
+        """The orphan horizon: a chunk allocated before this time can no longer be committed."""
         return self._parts.horizon_ms
 
     def is_given_up(self, handle: ChunkHandle) -> bool:
-        """Whether an unknown chunk names a writer that can no longer commit it, nor will."""
+        """Whether an uncommitted chunk was abandoned by its writer and can never be committed."""
         return self._parts.is_given_up(handle)
 
     def writer_of(self, handle: ChunkHandle) -> int | None:
-        """Return the writer that a handle names, None when it names none of this state."""
+        """Return the writer ID encoded in `handle`, or None if the handle has none from this incarnation."""
         return writer_of(handle, self.life) if len(handle) == ID_SIZE else None
 
     @property
     def life(self) -> int:
-        """The number by which handles are known to be of this state, 0 before it has one."""
+        """The incarnation ID, which marks the chunk handles allocated by this state; 0 until it is assigned."""
         return self._parts.writers.life
 
     @property
     def writers(self) -> WriterTable:
-        """What was given up of writers; for reading only."""
+        """The table of abandoned writes. Callers must not modify it."""
         return self._parts.writers
 
     def begin_another_life(self) -> None:
-        """Count as born at the next command: what is unknown and older than that is kept. Before any log only."""
+        """Start a new incarnation after an import. Call this only before any log entry is applied.
+
+        The next command sets the creation time. Unknown chunks older than that are kept, not deleted as orphans.
+        """
         self._parts.born_ms = self._parts.writers.life = 0
         self._parts.writers.is_imported = self.level >= LEVEL_IMPORTS
 
     @property
     def is_imported(self) -> bool:
-        """Whether it began with an export, so that unknown chunks from before its birth are to be expected."""
+        """Whether the state was imported from an export, so that unknown chunks older than `born_ms` are expected."""
         return self._parts.writers.is_imported
 
     @property
     def born_ms(self) -> int:
-        """No chunk of this state was allocated before; none at all when its life begins at its next command."""
+        """The creation time of this incarnation, or `TIME_MAX_MS` until its first command is applied.
+
+        A chunk allocated earlier was not allocated by this incarnation.
+        """
         return self._parts.born_ms or TIME_MAX_MS
 
     def stat(self, path: str, *, with_xattrs: bool = False) -> FileStatus:
@@ -344,7 +372,7 @@ class MasterState:
     def list_directory(
         self, path: str, after: str, limit: int, *, with_xattrs: bool = False
     ) -> tuple[tuple[FileStatus, ...], bool]:
-        """Return at most `limit` entries named after `after`, by name, and whether there are more."""
+        """Return up to `limit` entries whose names sort after `after`, and whether more follow."""
         _check_limit(limit, m.LIST_LIMIT_MAX)
         node = self._parts.find(path)
         if isinstance(node, File):
@@ -357,8 +385,10 @@ class MasterState:
         return statuses_of(entries, with_xattrs=with_xattrs), has_more
 
     def list_tree(self, path: str, after: str, limit: int) -> tuple[tuple[FileStatus, ...], bool]:
-        """Return at most `limit` entries of all below a directory, by their relative paths, that come behind the place
-        `after`, and whether there are more."""
+        """List a directory recursively, resuming after the relative path `after`.
+
+        Return up to `limit` entries with their relative paths, and whether more follow.
+        """
         _check_limit(limit, m.LIST_LIMIT_MAX)
         root = self._parts.find(path)
         if isinstance(root, File):
@@ -373,8 +403,10 @@ class MasterState:
         return statuses_of(found), False
 
     def list_directories(self, path: str, start: str) -> tuple[tuple[ListedDirectory, ...], str]:
-        """Return whole directories at and below `path`, from the relative path `start` on, and where the next page
-        starts ("": nowhere)."""
+        """Return a page of complete directory listings under `path`, starting at the relative path `start`.
+
+        The second result is the `start` of the next page, or "" after the last page.
+        """
         root = self._parts.find(path)
         if isinstance(root, File):
             raise errors.NotADirectory(f"{shown(path)} is a file")
@@ -385,17 +417,17 @@ class MasterState:
         return found, following
 
     def extents(self, path: str, first_extent: int, count: int, version: int) -> ExtentsView:
-        """Return at most `count` extents from number `first_extent` on; `version` 0 is the present one."""
+        """Return up to `count` extents of a file from index `first_extent`; `version` 0 accepts any version."""
         _check_limit(count, m.LOCATE_EXTENTS_MAX)
         if first_extent < 0:
-            raise errors.InvalidArgument(f"there is no extent number {first_extent}")
+            raise errors.InvalidArgument(f"extent index must not be negative, got {first_extent}")
         node = self._parts.find(path)
         if isinstance(node, Directory):
             raise errors.IsADirectory(f"{shown(path)} is a directory")
         tree_commands.require_content(path, node)
-        if version and not self._parts.tails.is_beginning(node, version):
+        if version and not self._parts.tails.is_prefix(node, version):
             raise errors.Conflict(
-                f"{shown(path)} changed: it has version {node.version}, {version} was asked for; begin anew"
+                f"{shown(path)} changed: expected version {version}, found {node.version}; read it again from the start"
             )
         first_offset, found = extents.window(node.extents, node.size, first_extent, count)
         has_more = first_extent + count < extents.count(node.extents)
@@ -403,23 +435,22 @@ class MasterState:
 
     @property
     def tails(self) -> TailTable:
-        """Open tails and appenders; for reading only."""
+        """The open tail chunks and appender states of record append. Callers must not modify the table."""
         return self._parts.tails
 
     def room_at(self, path: str) -> tuple[int, str]:
-        """Return how many stored bytes the quotas above a path leave, and the directory whose it is ("": none has)."""
+        """Return the stored bytes left under the tightest quota above `path`, and its directory ("" if none)."""
         return self._parts.quotas.room(self._parts.namespace.look(path))
 
     def walk_page(self, path: str, after: str, extents_told: int, limit: int) -> WalkPage:
-        """Return a page of the files at and below `path`, see dfs.master.state.file_walk."""
+        """Return a page of the files at and below `path`; see dfs.master.state.file_walk."""
         return walk_page(self._parts.find(path), after, extents_told, limit)
 
     def content_below(self, path: str, after: str) -> Iterator[tuple[str, Node, tuple[Extent, ...] | None]]:
-        """Yield (relative path, node, extents) of what is below a directory and comes after `after`.
+        """Yield (relative path, node, extents) for each entry below a directory, resuming after `after`.
 
-        The extents are None where they are more than a reply tells, or not all, because records are being appended to
-        the file, or where one has no chunk.
-        Take a bounded number; apply nothing in between.
+        The extents are None if the file has too many for one reply, has an open tail chunk, or has a hole. The caller
+        must consume a bounded number of entries and apply no command while iterating.
         """
         root = self._parts.find(path)
         tails, above = self._parts.tails, path.rstrip("/")
@@ -431,19 +462,19 @@ class MasterState:
         )
 
     def contents(self, paths: Iterable[str]) -> Iterator[tuple[str, Node, tuple[Extent, ...] | None]]:
-        """Yield (path, node, extents) of each path where something is; extents as in `content_below`."""
+        """Yield (path, node, extents) for each existing directory or regular file; extents as in `content_below`."""
         for path in paths:
             try:
                 node = self._parts.find(path)
             except (errors.NotFound, errors.NotADirectory):
                 continue
             if isinstance(node, File) and not node.attributes.is_regular:
-                continue  # where a symbolic link leads is asked for one by one
+                continue  # the client resolves each symbolic link with a separate request
             yield path, node, _few_extents(node, self._parts.tails.at(path)) if isinstance(node, File) else ()
 
     @property
     def chunks(self) -> ChunkMap:
-        """All chunks and the garbage; for reading only."""
+        """The chunk map, including garbage chunks. Callers must not modify it."""
         return self._parts.chunks
 
     def chunk(self, handle: ChunkHandle) -> ChunkView | None:
@@ -451,12 +482,12 @@ class MasterState:
 
     @property
     def inline(self) -> InlineTable:
-        """The chunks whose bytes are in the state; for reading only."""
+        """The chunks whose data is stored in the state itself. Callers must not modify the table."""
         return self._parts.chunks.inline
 
     @property
     def balance(self) -> tuple[int, int]:
-        """What an administrator wants of balance: the mode and the threshold of `SetBalance`."""
+        """The balancer's mode and threshold, as set by `SetBalance`."""
         return self._parts.balance_mode, self._parts.balance_threshold_ppm
 
     def servers(self) -> tuple[RegisteredServer, ...]:
@@ -467,7 +498,7 @@ class MasterState:
         return self._parts.servers.get(server_id)
 
     def space(self, live: Collection[ServerId] | None) -> SpaceStatus:
-        """Return the counters, O(replica sets). `live` None takes every registered server for alive."""
+        """Return space usage and replication counters in O(replica sets). `live=None` treats all servers as live."""
         parts, root = self._parts, self._parts.namespace.root
         stored = under = under_live = missing = single = 0
         for registered, alive, goal, count, size in parts.chunks.tallies(live):
@@ -497,7 +528,7 @@ class MasterState:
         )
 
     def live_replica_counts(self, live: Collection[ServerId], most: int) -> list[int]:
-        """Return how many chunks have 0, 1, … live replicas; the last number is of those with `most` or more."""
+        """Return a histogram of chunks by live replica count. The last bucket counts those with `most` or more."""
         counts = [0] * (most + 1)
         for _, alive, _, count, _ in self._parts.chunks.tallies(live):
             counts[min(alive, most)] += count
@@ -508,17 +539,17 @@ class MasterState:
         return len(self._parts.sessions)
 
     def list_trash(self, after: int, limit: int) -> tuple[tuple[TrashEntry, ...], bool]:
-        """Return at most `limit` entries with ids above `after`, oldest first, and whether there are more."""
+        """Return up to `limit` trash entries with IDs above `after`, oldest first, and whether more follow."""
         _check_limit(limit, m.LIST_LIMIT_MAX)
         return self._parts.trash.page(after, limit, self._parts.trash_keep_ms)
 
     def list_snapshots(self, path: str, after: tuple[str, str]) -> tuple[tuple[SnapshotStatus, ...], bool]:
-        """Return a page of the snapshots of `path` and of directories in it, and whether there are more."""
+        """Return a page of the snapshots of `path` and its subdirectories, and whether more follow."""
         self._parts.find(path)
         return self._parts.snapshots.page(path, after, m.SNAPSHOTS_PAGE_MAX)
 
     def list_quotas(self, path: str, after: str, *, is_effective: bool) -> tuple[tuple[QuotaStatus, ...], bool]:
-        """Return a page of the quotas of `path` and of what is in it (or what it is in), and whether there are more."""
+        """Return a page of the quotas at or below `path` (at or above if `is_effective`), and whether more follow."""
         parts = self._parts
         parts.find(path)
         known = parts.quotas.paths_above(path) if is_effective else parts.quotas.paths_below(path)
@@ -533,11 +564,14 @@ class MasterState:
 
     @property
     def trash_count(self) -> int:
-        """Return the number of trash entries, at once: `space` is O(replica sets)."""
+        """The number of trash entries. O(1), unlike `space`."""
         return len(self._parts.trash)
 
     def next_trash_expiry_ms(self) -> int | None:
-        """Return when the state clock makes `ExpireTrash` worth proposing; that is now while a release is going on."""
+        """Return when the leader should next propose `ExpireTrash`, by the state clock, or None if it need not.
+
+        While incremental work is pending the answer is the current time, because each command advances that work.
+        """
         parts = self._parts
         if parts.has_steps:
             return parts.clock_ms
@@ -545,15 +579,15 @@ class MasterState:
         return None if oldest_ms is None else oldest_ms + parts.trash_keep_ms
 
     def find_files(self, query: m.FindFiles) -> m.FindFilesReply:
-        """Return where files are that may have been renamed or deleted lately."""
+        """Return the current paths of files that may have been renamed or deleted recently."""
         if len(query.files) > m.FOUND_FILES_MAX:
-            raise errors.LimitExceeded(f"{len(query.files)} files are asked for; {m.FOUND_FILES_MAX} go in one call")
+            raise errors.LimitExceeded(f"request names {len(query.files)} files, the limit is {m.FOUND_FILES_MAX}")
         paths = tuple(self._find_again(file, query.as_of_us) for file in query.files)
         return m.FindFilesReply(paths, self._parts.now_us)
 
     def _find_again(self, file: m.SeenFile, as_of_us: int) -> str | None:
-        """Return where a file is, "" when it was deleted, None when that is not known."""
-        if SNAPSHOTS_MARK in file.path:  # nothing moves there, though the live file has the same inode
+        """Return the current path of a file, "" if it was deleted, or None if unknown."""
+        if SNAPSHOTS_MARK in file.path:  # a snapshot's file shares its inode with the live file but not its renames
             return None
         inode = file.inodes[0] if file.inodes else 0
         if self._is_at(file.path, inode):
@@ -561,8 +595,10 @@ class MasterState:
         moves = self._parts.moves
         found = moves.find(file.path, file.inodes, as_of_us)
         if found is None:
-            found = next((place for place in moves.places(file.path) if self._is_at(place, inode)), None)
-        if found is None:  # who moves a directory often leaves a link
+            found = next(
+                (candidate for candidate in moves.candidate_paths(file.path) if self._is_at(candidate, inode)), None
+            )
+        if found is None:  # users often leave a symbolic link behind when they move a directory
             with suppress(errors.DfsError):
                 found = follow(self._parts, file.path)
         return found if not found or self._is_at(found, inode) else None
@@ -574,7 +610,7 @@ class MasterState:
             return False
 
     def get_lock(self, query: m.GetLock) -> m.LockReply:
-        """Return what keeps a range of a file from being locked."""
+        """Return the lock that conflicts with the requested one, if any, like `F_GETLK`."""
         return lock_commands.get_lock(self._parts, query)
 
     def list_locks(self, query: m.ListLocks) -> m.ListLocksReply:
@@ -597,13 +633,14 @@ def _few_extents(file: File, tail: TailRecord | None) -> tuple[Extent, ...] | No
 
 def _check_limit(limit: int, limit_max: int) -> None:
     if not 1 <= limit <= limit_max:
-        raise errors.InvalidArgument(f"{limit} entries were asked for; 1 to {limit_max} are possible")
+        raise errors.InvalidArgument(f"page size must be between 1 and {limit_max}, got {limit}")
 
 
 class StateLoading:
-    """`step` until it returns True, then `install`, then `step` until it returns True again: the old state is gone.
+    """An incremental checkpoint load.
 
-    `exchange` puts new parts in place and returns the old ones. To give up, forget this object.
+    Call `step` until it returns True, then `install`, then `step` until it returns True again to free the old state.
+    To cancel the load, drop this object. `exchange` installs the new state and returns the old one.
     """
 
     def __init__(self, pieces: Iterable[bytes], exchange: Callable[[StateParts], StateParts]) -> None:
@@ -614,7 +651,10 @@ class StateLoading:
         self._remains: Iterator[None] = iter(())
 
     def step(self) -> bool:
-        """Do milliseconds of work; return True when there is none. Raise `StorageCorrupt`: nothing has changed."""
+        """Do a few milliseconds of work; return True when the phase is complete.
+
+        Raise `StorageCorrupt` if the checkpoint is damaged; the current state is then unchanged.
+        """
         if self._parts is None:
             piece = next(self._pieces, None)
             if piece is not None:
@@ -625,7 +665,7 @@ class StateLoading:
         return next(self._remains, self) is self
 
     def install(self) -> None:
-        """Replace the present state by the loaded one, at once."""
-        assert self._parts is not None, "not everything is loaded"
+        """Atomically replace the current state with the loaded one."""
+        assert self._parts is not None, "the checkpoint is not fully loaded"
         old = self._exchange(self._parts)
-        self._remains = chain(self._loader.take_apart(), old.take_apart())
+        self._remains = chain(self._loader.free_in_steps(), old.free_in_steps())

@@ -1,1 +1,1 @@
-"""The replicated state of the masters: pure and total, commands in, replies out."""
+"""The tables and command handlers of the masters' state machine, `dfs.master.raft_state`. Deterministic, no I/O."""

@@ -1,7 +1,7 @@
-"""What a file or directory is besides its content: type, permissions, owner, replication, link, extended attributes.
+"""Inode attributes: file type, permissions, owner, replication factor, link target and extended attributes.
 
-Nearly all files have one of a few combinations. So the value never changes, equal plain ones are one object, and a
-file pays for a reference only; snapshots, copies and the trash share it like everything else.
+Nearly all files have one of a few combinations. `Attributes` is therefore immutable, and values without a link target
+or xattrs are interned, so a file costs only a reference. Snapshots, file copies and the trash share the same objects.
 """
 
 from __future__ import annotations
@@ -17,39 +17,39 @@ from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NoAttribute
 from dfs.net.parts import NewAttributes
 
-PLAIN_MAX: Final = 65_536  # combinations that are one object each; further ones only cost memory
-PERMISSIONS: Final = 0o7777  # the bits of a mode that can be changed
-FILE_MODE: Final = stat.S_IFREG | 0o644  # of what is made without one, and of what an earlier release made
+PLAIN_MAX: Final = 65_536  # interned combinations; exceeding this costs only memory
+PERMISSIONS: Final = 0o7777  # the mode bits that chmod can change
+FILE_MODE: Final = stat.S_IFREG | 0o644  # the default, and the mode of all files created at feature level 1
 DIRECTORY_MODE: Final = stat.S_IFDIR | 0o755
 LINK_MODE: Final = stat.S_IFLNK | 0o777
-ID_MAX: Final = 0xFFFFFFFE  # of users and groups; the number after it means "leave it" to chown(2)
+ID_MAX: Final = 0xFFFFFFFE  # highest UID or GID; to chown(2), the next value means "unchanged"
 LINK_SIZE_MAX: Final = 4095  # bytes, as in Linux
-XATTRS_SIZE_MAX: Final = 16 * 1024  # bytes of all names and values of one file: the masters hold them in memory
+XATTRS_SIZE_MAX: Final = 16 * 1024  # bytes of xattr names and values per file; the masters hold them in memory
 XATTR_NAME_MAX: Final = 255  # bytes, as in Linux
 XATTR_CREATE, XATTR_REPLACE = 1, 2  # flags of setxattr(2)
 CommandT = TypeVar("CommandT", bound=msgspec.Struct)
 
 
 class Attributes(msgspec.Struct, frozen=True, gc=False):
-    """The attributes of one node, or of a million alike. No garbage collector needed: nothing in it refers back."""
+    """Immutable attributes, shared between nodes. They cannot form a reference cycle, so GC tracking is off."""
 
     mode: int  # as st_mode: the type and the permissions
     uid: int
     gid: int
-    replication: int  # 0 of a directory
-    link: bytes = b""  # what a symbolic link names
-    xattrs: tuple[tuple[str, bytes], ...] = ()  # by name
+    replication: int  # 0 for a directory
+    link: bytes = b""  # target of a symbolic link
+    xattrs: tuple[tuple[str, bytes], ...] = ()  # sorted by name
 
     @property
     def is_regular(self) -> bool:
         return stat.S_ISREG(self.mode)
 
 
-plain = lru_cache(maxsize=PLAIN_MAX)(Attributes)  # (mode, uid, gid, replication): the one object for them
-DIRECTORY: Final = plain(DIRECTORY_MODE, 0, 0, 0)  # of one that nobody owns
+plain = lru_cache(maxsize=PLAIN_MAX)(Attributes)  # returns the interned object for (mode, uid, gid, replication)
+DIRECTORY: Final = plain(DIRECTORY_MODE, 0, 0, 0)  # default attributes of a directory, owned by root
 
 
-def made(
+def make_attributes(
     mode: int,
     uid: int,
     gid: int,
@@ -57,50 +57,50 @@ def made(
     link: bytes = b"",
     xattrs: tuple[tuple[str, bytes], ...] = (),
 ) -> Attributes:
-    """Return attributes of any kind, the shared object where they are plain."""
+    """Return an `Attributes` object, interned unless it has a link target or xattrs."""
     if link or xattrs:
         return Attributes(mode, uid, gid, replication, link, xattrs)
     return plain(mode, uid, gid, replication)
 
 
 def new_file(replication: int, new: NewAttributes | None) -> Attributes:
-    return changed(made(FILE_MODE, *creator_of(new), replication), new)
+    return changed(make_attributes(FILE_MODE, *creator_of(new), replication), new)
 
 
 def creator_of(new: NewAttributes | None) -> tuple[int, int]:
-    """Return the user and the group that something new belongs to."""
+    """Return the UID and GID that own a newly created node."""
     uid, gid = (new.creator if new is not None else None) or (0, 0)
-    return _checked(uid, "user"), _checked(gid, "group")
+    return _checked(uid, "user ID"), _checked(gid, "group ID")
 
 
 def with_replication(old: Attributes, replication: int) -> Attributes:
     if old.replication == replication:
         return old
-    return made(old.mode, old.uid, old.gid, replication, old.link, old.xattrs)
+    return make_attributes(old.mode, old.uid, old.gid, replication, old.link, old.xattrs)
 
 
 def changed(old: Attributes, new: NewAttributes | None) -> Attributes:
-    """Return `old` with what `new` says; raise `InvalidArgument`, `LimitExceeded` or what a rule of xattrs asks for.
+    """Return `old` updated with the fields that `new` sets. The file type never changes.
 
-    The type stays, whatever the mode says.
+    Raise `InvalidArgument` or `LimitExceeded`, or `AlreadyExists` or `NoAttribute` as setxattr(2) specifies.
     """
     if new is None:
         return old
     mode = old.mode if new.mode is None else stat.S_IFMT(old.mode) | (_checked(new.mode, "mode") & PERMISSIONS)
-    uid = old.uid if new.uid is None else _checked(new.uid, "user")
-    gid = old.gid if new.gid is None else _checked(new.gid, "group")
+    uid = old.uid if new.uid is None else _checked(new.uid, "user ID")
+    gid = old.gid if new.gid is None else _checked(new.gid, "group ID")
     xattrs = old.xattrs
     if new.xattrs or (new.drops_xattrs and xattrs):
         xattrs = _changed_xattrs(() if new.drops_xattrs else xattrs, new)
     if xattrs and (access := dict(xattrs).get(acl.ACCESS)) is not None:
-        mode, xattrs = _agreed(mode, xattrs, access, new)
-    return made(mode, uid, gid, old.replication, old.link, xattrs)
+        mode, xattrs = _reconcile_acl(mode, xattrs, access, new)
+    return make_attributes(mode, uid, gid, old.replication, old.link, xattrs)
 
 
-def _agreed(
+def _reconcile_acl(
     mode: int, xattrs: tuple[tuple[str, bytes], ...], access: bytes, new: NewAttributes
 ) -> tuple[int, tuple[tuple[str, bytes], ...]]:
-    """Let a mode and an access control list say what `new` gives; a list that says no more than a mode goes."""
+    """Make the mode and the access ACL agree, following whichever `new` sets. Drop an ACL that equals the mode."""
     if any(name == acl.ACCESS for name, _ in new.xattrs):
         mode = acl.mode_of(access, mode)
     elif new.mode is not None:
@@ -110,29 +110,29 @@ def _agreed(
 
 
 def check_new(command: msgspec.Struct) -> None:
-    """Raise `InvalidArgument` for an access control list that does harm, before the log has it.
+    """Raise `InvalidArgument` for a malformed access control list, before the command enters the log.
 
-    `changed` adds several masks up, over the type of the file, and passes over default lists, with which a mounted
-    folder then makes nothing. It must go on to: such lists may be in a log already.
+    `changed` adds up multiple mask entries, which can overflow into the file type bits. It also accepts invalid default
+    ACLs, under which a mount cannot create files. It must keep doing both, because existing logs may hold such ACLs.
     """
     for part in (command, *getattr(command, "files", ())):
         new: NewAttributes | None = getattr(part, "attributes", None)
         for name, value in new.xattrs if new is not None else ():
-            # an entry begins with whom it is about
+            # Each ACL entry is 8 bytes long and starts with its tag.
             if name in (acl.ACCESS, acl.DEFAULT) and value and value[len(acl.VERSION) :: 8].count(acl.MASK) > 1:
-                raise InvalidArgument("an access control list has more than one mask; give it one")
+                raise InvalidArgument("an access control list must not have more than one mask entry")
             if name == acl.DEFAULT and value:
                 acl.mode_of(value, 0)
 
 
 def _checked(number: int, what: str) -> int:
     if not 0 <= number <= ID_MAX:
-        raise InvalidArgument(f"{number} is no {what}; 0 to {ID_MAX} can be")
+        raise InvalidArgument(f"{what} must be between 0 and {ID_MAX}, got {number}")
     return number
 
 
 def without_attributes(command: CommandT) -> CommandT:
-    """Return a command as masters of earlier releases know it: what it makes gets the default attributes."""
+    """Return `command` in its feature level 1 form, in which new nodes get the default attributes."""
     changes: dict[str, Any] = {}
     if getattr(command, "attributes", None) is not None:
         changes["attributes"] = None
@@ -142,7 +142,7 @@ def without_attributes(command: CommandT) -> CommandT:
 
 
 def xattrs_size(xattrs: Iterable[tuple[str, bytes]]) -> int:
-    """Return the bytes of all names and values."""
+    """Return the total size of the names and values, in bytes."""
     return sum(len(name.encode("utf-8", "surrogatepass")) + len(value) for name, value in xattrs)
 
 
@@ -150,11 +150,13 @@ def _changed_xattrs(old: Iterable[tuple[str, bytes]], new: NewAttributes) -> tup
     xattrs = dict(old)
     for name, value in new.xattrs:
         if not name or "\0" in name or len(name.encode("utf-8", "surrogatepass")) > XATTR_NAME_MAX:
-            raise InvalidArgument(f"{name[:60]!r} cannot name an extended attribute: 1 to {XATTR_NAME_MAX} bytes can")
+            raise InvalidArgument(
+                f"invalid extended attribute name {name[:60]!r}: must be 1 to {XATTR_NAME_MAX} bytes without NUL"
+            )
         if new.xattr_flags & XATTR_CREATE and name in xattrs:
-            raise AlreadyExists(f"there is an extended attribute {name!r} already")
+            raise AlreadyExists(f"extended attribute {name!r} already exists")
         if name not in xattrs and (value is None or new.xattr_flags & XATTR_REPLACE):
-            raise NoAttribute(f"there is no extended attribute {name!r}")
+            raise NoAttribute(f"extended attribute {name!r} does not exist")
         if value is None:
             del xattrs[name]
         else:
@@ -162,6 +164,6 @@ def _changed_xattrs(old: Iterable[tuple[str, bytes]], new: NewAttributes) -> tup
     size = xattrs_size(xattrs.items())
     if size > XATTRS_SIZE_MAX:
         raise LimitExceeded(
-            f"the extended attributes would have {size} bytes, over the limit of {XATTRS_SIZE_MAX}; keep them in a file"
+            f"extended attributes would total {size} bytes, the limit is {XATTRS_SIZE_MAX}; store the data in a file"
         )
     return tuple(sorted(xattrs.items()))

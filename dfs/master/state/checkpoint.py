@@ -1,10 +1,10 @@
-"""The dumped form of the replicated state: typed msgpack pieces of bounded size, in a fixed order.
+"""Serialization of the replicated state: a checkpoint is a fixed sequence of bounded-size, typed msgpack pieces.
 
-The version is the level of the state. So a program that does not know that level refuses the dump, also one from before
-there were levels; and at each level a dump is what the programs of that level write.
+The format version is the state's feature level. A release refuses a checkpoint of a level that it does not know, and
+at each level it writes the same format as the release that introduced the level.
 
-What follows from something else is not dumped but derived anew: totals, reference counts, goals, tallies, blocks. So a
-loaded state agrees with itself by construction. Rows keep the order of the tables, on which later results depend.
+Derived data (directory totals, reference counts, replication goals, replica set counters, entry blocks) is rebuilt on
+load, so a loaded state is consistent by construction. Rows keep the table order, on which later commands depend.
 """
 
 from __future__ import annotations
@@ -23,36 +23,36 @@ from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId
 from dfs.master.state import checkpoint_rows as dumped
 from dfs.master.state import extents
-from dfs.master.state.attributes import DIRECTORY_MODE, FILE_MODE, made, xattrs_size
-from dfs.master.state.chunkmap import TAKEN_APART_STEP
+from dfs.master.state.attributes import DIRECTORY_MODE, FILE_MODE, make_attributes, xattrs_size
+from dfs.master.state.chunkmap import FREE_STEP_MAX
 from dfs.master.state.commands import UPGRADE, refuse_unknown
 from dfs.master.state.inline import on_servers
-from dfs.master.state.locks import Lock, Place
+from dfs.master.state.locks import Lock, LockKey
 from dfs.master.state.nodes import Directory, File, Node, account, time_us
 from dfs.master.state.parts import StateParts
 from dfs.master.state.quotas import Quota
-from dfs.master.state.sessions import MARK_MAX, Session
+from dfs.master.state.sessions import WRITER_ID_MAX, Session
 from dfs.master.state.sharing import share
-from dfs.master.state.tails import Remembered, TailRecord
+from dfs.master.state.tails import AppenderRecord, TailRecord
 from dfs.master.state.trash import Trashed
 from dfs.master.state.views import GarbageChunk, RegisteredServer
 from dfs.paths import check_name
 
-PIECE_SIZE = 256 * 1024  # bytes after which a piece is closed; one row is at most about 7 MiB (a file's extents)
+PIECE_SIZE = 256 * 1024  # a piece ends once it reaches this many bytes; one row (a file's extents) can add 7 MiB
 KEY_TABLES = 16
-SEPARATION = "separation"
-DAMAGED = "the dumped state is damaged or of another version"
+SEPARATION = "separation"  # name of the root row of an incremental copy; part of the format
+DAMAGED = "the checkpoint is damaged or has an unsupported format"
 
 
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODER: msgspec.msgpack.Decoder[dumped.Piece] = msgspec.msgpack.Decoder(dumped.Piece)
 
 
-# --- parts to pieces
+# --- serialization
 
 
 def dump(parts: StateParts) -> Iterator[bytes]:
-    """Yield the pieces. Nothing may be applied between two of them."""
+    """Yield the pieces of a checkpoint. No command may be applied until the iterator is exhausted."""
     space, trash = parts.namespace, parts.trash
     servers, garbage, quotas = parts.servers.values(), parts.chunks.garbage(), sorted(parts.quotas.items())
     start = dumped.Start(
@@ -115,14 +115,14 @@ def _chunk_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
 
 
 def _snapshot_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
-    for path, shelf in parts.snapshots.shelves():
-        for name, created_ms in sorted(shelf.created_ms.items()):
-            row = dumped.SnapshotRow(path, name, created_ms, shelf.content.inode, shelf.content.mtime_ms)
+    for path, snapshot_dir in parts.snapshots.snapshot_dirs():
+        for name, created_ms in sorted(snapshot_dir.created_ms.items()):
+            row = dumped.SnapshotRow(path, name, created_ms, snapshot_dir.content.inode, snapshot_dir.content.mtime_ms)
             yield 48 + len(path) + len(name), row
 
 
 def _node_rows(parts: StateParts, trees: Iterable[Node]) -> Iterator[tuple[int, dumped.Row]]:
-    shared: dict[int, int] = {}  # id of a table that several directories have -> number of the first one's row
+    shared: dict[int, int] = {}  # id() of a shared entry table -> row number of the first directory that uses it
     count = 0
 
     def rows(tree: Node, row_name: str = "", size: int = 0) -> Iterator[tuple[int, dumped.Row]]:
@@ -134,9 +134,9 @@ def _node_rows(parts: StateParts, trees: Iterable[Node]) -> Iterator[tuple[int, 
                 stack.pop()
                 continue
             name, node = found
-            depth, its, mtime_ms = len(stack) - 1, node.attributes, node.mtime_us // 1000
+            depth, attrs, mtime_ms = len(stack) - 1, node.attributes, node.mtime_us // 1000
             if isinstance(node, File):
-                content, default = (node.version, its.replication, node.size, node.extents), FILE_MODE
+                content, default = (node.version, attrs.replication, node.size, node.extents), FILE_MODE
             else:
                 count += 1
                 first = shared.setdefault(id(node.entries), count) if node.entries.sharers > 1 else count
@@ -149,15 +149,15 @@ def _node_rows(parts: StateParts, trees: Iterable[Node]) -> Iterator[tuple[int, 
                 yield row_size, row
                 continue
             ctime_us = 0 if node.ctime_us == node.mtime_us else node.ctime_us
-            mode = 0 if its.mode == default else its.mode
-            more = ctime_us, mode, its.uid, its.gid, its.link, its.xattrs
-            row_size += xattrs_size(its.xattrs) if its.xattrs else 0
+            mode = 0 if attrs.mode == default else attrs.mode
+            more = ctime_us, mode, attrs.uid, attrs.gid, attrs.link, attrs.xattrs
+            row_size += xattrs_size(attrs.xattrs) if attrs.xattrs else 0
             yield row_size, dumped.FullNodeRow(row, node.mtime_us % 1000, *more)
 
     for tree in chain(trees, parts.released):
         yield from rows(tree)
-    for separation in parts.sharing.separations.values():
-        yield from rows(separation.made, SEPARATION, shared[id(separation.table)])
+    for pending in parts.sharing.pending_copies.values():
+        yield from rows(pending.made, SEPARATION, shared[id(pending.table)])
 
 
 def _session_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
@@ -175,9 +175,9 @@ def _session_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
 
 
 def _lock_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
-    for place, lock in parts.locks.locks():
+    for key, lock in parts.locks.locks():
         span = lock.start, lock.end, lock.holder, lock.owner
-        yield 64, dumped.LockRow(place.inode, place.is_flock, *span, lock.is_exclusive, lock.pid)
+        yield 64, dumped.LockRow(key.inode, key.is_flock, *span, lock.is_exclusive, lock.pid)
 
 
 def _mode_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
@@ -195,42 +195,42 @@ def _appender_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
             yield 64 + 9 * len(item.offsets), row
 
 
-# --- pieces to parts
+# --- deserialization
 
 
 def read_piece(data: bytes) -> dumped.Piece:
-    """Return a piece; raise `VersionMismatch` when it holds what only a newer program knows."""
+    """Decode one piece; raise `VersionMismatch` if it holds data that only a newer release understands."""
     try:
         piece = _DECODER.decode(data)
     except msgspec.ValidationError:
         tag, *_ = msgspec.msgpack.decode(data, type=list[Any]) or [None]
         if isinstance(tag, int) and tag not in _TAGS:
-            raise VersionMismatch(f"the dumped state has a table {tag}, which is not known here; {UPGRADE}") from None
+            raise VersionMismatch(f"the checkpoint contains unknown table {tag}; {UPGRADE}") from None
         raise
     if isinstance(piece, dumped.Start) and piece.version > LEVEL:
-        raise VersionMismatch(f"the dumped state is of level {piece.version}; {UPGRADE}")
-    refuse_unknown(data, _ENCODER.encode(piece), f"a piece of the dumped state ({type(piece).__name__})")
+        raise VersionMismatch(f"the checkpoint requires feature level {piece.version}; {UPGRADE}")
+    refuse_unknown(data, _ENCODER.encode(piece), f"checkpoint piece {type(piece).__name__}")
     return piece
 
 
 @contextmanager
-def _refusing_damage() -> Iterator[None]:
+def _raising_corruption() -> Iterator[None]:
     try:
         yield
     except VersionMismatch:
         raise
     except (msgspec.MsgspecError, DfsError, ValueError, KeyError, IndexError, AssertionError, struct.error) as error:
         raise StorageCorrupt(
-            f"{DAMAGED} ({type(error).__name__}: {error}); start this master with an empty data directory: the others "
-            "will send it theirs"
+            f"{DAMAGED} ({type(error).__name__}: {error}); start this master with an empty data directory so that it "
+            "receives the state from the other masters"
         ) from error
 
 
 class Loader:
-    """Builds new parts from pieces in their order: `take` each, then `finish`.
+    """Builds a state from a checkpoint. Call `take` with each piece in order, then `finish`.
 
-    Both raise `StorageCorrupt` unless all pieces are there and make sense, `VersionMismatch` for a newer program's.
-    A piece takes some milliseconds (0.2 s when it is one file with the most extents there can be).
+    Both raise `StorageCorrupt` if a piece is missing or invalid, and `VersionMismatch` if it needs a newer release.
+    A piece takes a few milliseconds to load, or 0.2 s if it holds a file with the maximum number of extents.
     """
 
     def __init__(self) -> None:
@@ -242,34 +242,34 @@ class Loader:
         self.trees = 0
         self.trash_rows: list[dumped.TrashRow] = []
         self.trashed_count = 0
-        self.trash_node: Node | None = None  # of the entry whose tree is not complete yet
+        self.trash_node: Node | None = None  # root of the trash entry that is being loaded
         self.snapshot_rows: list[dumped.SnapshotRow] = []
         self.snapshot_nodes: list[Directory] = []
-        # The chunk map's own key objects, to share them with files: in a few tables, so that none grows with a stall,
-        # and each large enough for its memory to go back to the system in the end.
+        # Interns chunk handles, so that files share the chunk map's key objects. Sharded so that no dict resize causes
+        # a long pause, but into few enough shards that their memory is returned to the operating system when freed.
         self.keys: list[dict[ChunkHandle, ChunkHandle]] = [{} for _ in range(KEY_TABLES)]
-        self.servers: dict[tuple[ServerId, ...], tuple[ServerId, ...]] = {}  # checked; garbage shares them
-        self.directories: list[Directory] = []  # in the order of their rows, which name them by number
+        self.servers: dict[tuple[ServerId, ...], tuple[ServerId, ...]] = {}  # validated tuples, interned for garbage
+        self.directories: list[Directory] = []  # in row order; later rows refer to them by number
         self.stack: list[Directory] = []
         self.last_names: list[str] = []
 
     def take(self, data: bytes) -> None:
-        """Take the next piece in."""
-        with _refusing_damage():
+        """Load the next piece."""
+        with _raising_corruption():
             piece = read_piece(data)
             if not self.is_begun:
                 if not isinstance(piece, dumped.Start) or piece.version < LEVEL_FIRST:
-                    raise ValueError("it does not begin with its level")
+                    raise ValueError("the header is missing or invalid")
                 self._begin(piece)
                 return
-            _require(not self.is_ended, "there are pieces after the end")
+            _require(not self.is_ended, "data follows the end marker")
             if isinstance(piece, dumped.End):
-                _require(piece.row_count == self.row_count, f"{self.row_count} rows of {piece.row_count} are there")
+                _require(piece.row_count == self.row_count, f"expected {piece.row_count} rows, found {self.row_count}")
                 self.is_ended = True
                 return
             if isinstance(piece, dumped.Start):
-                raise ValueError("it begins twice")
-            _require(_ORDER.index(type(piece)) >= self.phase, "its pieces are out of order")
+                raise ValueError("duplicate header")
+            _require(_ORDER.index(type(piece)) >= self.phase, "pieces are out of order")
             self.phase = _ORDER.index(type(piece))
             self.row_count += len(piece.rows)
             take = _TAKERS[type(piece)]
@@ -277,26 +277,26 @@ class Loader:
                 take(self, row)
 
     def finish(self) -> StateParts:
-        """Return the parts, at once."""
-        with _refusing_damage():
-            _require(self.is_begun, "it is empty")
-            _require(self.is_ended, "its end is missing")
+        """Verify that the checkpoint is complete and return the loaded state."""
+        with _raising_corruption():
+            _require(self.is_begun, "the checkpoint is empty")
+            _require(self.is_ended, "the end marker is missing")
             self._close(0)
             self._complete_trash()
             _require(self.trees >= 1 and self.trashed_count == len(self.trash_rows), "a tree is missing")
             self._finish_snapshots()
             unused = self.parts.chunks.unused_count
-            _require(not unused, f"{unused} chunks are used by no file")
+            _require(not unused, f"{unused} chunks are not referenced by any file")
             self.parts.moves.forget(self.parts.now_us, self.parts.namespace.next_id)
             return self.parts
 
-    def take_apart(self) -> Iterator[None]:
-        """Give up what served the loading, in steps of a few milliseconds."""
+    def free_in_steps(self) -> Iterator[None]:
+        """Free the loader's temporary tables in steps of a few milliseconds."""
         for keys in self.keys:
             keys.clear()
             yield
         while self.directories:
-            del self.directories[-TAKEN_APART_STEP:]
+            del self.directories[-FREE_STEP_MAX:]
             yield
 
     def _begin(self, start: dumped.Start) -> None:
@@ -315,9 +315,9 @@ class Loader:
 
     def _take_chunk(self, row: dumped.ChunkRow) -> None:
         handle = row.handle
-        _require(len(handle) == ID_SIZE, "a chunk handle is bad")
+        _require(len(handle) == ID_SIZE, "invalid chunk handle")
         keys = self.keys[handle[0] % KEY_TABLES]
-        _require(handle not in keys, "a chunk handle is double")
+        _require(handle not in keys, "duplicate chunk handle")
         keys[handle] = handle
         self._check_servers(row.servers)
         self.parts.chunks.add(handle, row.length, row.crc, row.servers)
@@ -328,7 +328,7 @@ class Loader:
         self.parts.chunks.add_garbage(GarbageChunk(row.handle, row.length, servers, row.since_ms))
 
     def _take_trash(self, row: dumped.TrashRow) -> None:
-        _require(row.trash_id < self.parts.trash.next_id, "a trash id is not below the counter")
+        _require(row.trash_id < self.parts.trash.next_id, "trash ID out of range")
         self.trash_rows.append(row)
 
     def _take_snapshot(self, row: dumped.SnapshotRow) -> None:
@@ -343,26 +343,26 @@ class Loader:
         self.parts.tails.open(TailRecord(row.path, row.handle, row.servers, row.begun_ms, row.reserved))
 
     def _take_appender(self, row: dumped.AppenderRow) -> None:
-        item = Remembered(row.last_sequence, row.offsets, row.used_ms)
+        item = AppenderRecord(row.last_sequence, row.offsets, row.used_ms)
         appenders = [(row.appender, item)] if row.appender else []
         self.parts.tails.restore_history(row.inode, row.versions, appenders)
 
     def _take_mode(self, row: dumped.ModeRow) -> None:
         server = self.parts.servers.get(row.server_id)
         if server is None:
-            raise ValueError("a mode is of no registered server")
+            raise ValueError("server mode for an unregistered server")
         mode = replace(server, is_leaving=row.is_leaving, maintenance_until_ms=row.maintenance_until_ms)
         self.parts.servers[row.server_id] = mode
 
     def _take_writer(self, row: dumped.WriterRow) -> None:
         _require(
-            row.floor_ms >= 0 <= min(row.writer, row.life) and max(row.writer, row.life) <= MARK_MAX,
-            "a writer is not possible",
+            row.floor_ms >= 0 <= min(row.writer, row.life) and max(row.writer, row.life) <= WRITER_ID_MAX,
+            "invalid writer row",
         )
         self.parts.writers.restore(row.writer, row.floor_ms, row.life, is_imported=row.is_imported)
 
     def _take_inline(self, row: dumped.InlineRow) -> None:
-        _require(bool(row.content), "an inline chunk has no bytes")
+        _require(bool(row.content), "an inline chunk is empty")
         self.parts.chunks.restore_content(self.keys[row.handle[0] % KEY_TABLES][row.handle], row.content)
 
     def _check_servers(self, servers: tuple[ServerId, ...]) -> None:
@@ -374,14 +374,14 @@ class Loader:
         self.parts.now_us = row.next_us - 1
 
     def _take_holder(self, row: dumped.HolderRow) -> None:
-        _require(len(row.holder) == ID_SIZE, "the holder of a lock is bad")
+        _require(len(row.holder) == ID_SIZE, "invalid lock holder ID")
         self.parts.locks.restore_holder(row.holder, row.silent_ms)
 
     def _take_lock(self, row: dumped.LockRow) -> None:
         lock = Lock(row.start, row.end, row.holder, row.owner, row.is_exclusive, row.pid)
-        self.parts.locks.restore(Place(row.inode, row.is_flock), lock)
+        self.parts.locks.restore(LockKey(row.inode, row.is_flock), lock)
 
-    def _take_early_node(self, row: dumped.NodeRow) -> None:
+    def _take_level_1_node(self, row: dumped.NodeRow) -> None:
         self._take_node(dumped.FullNodeRow(row))
 
     def _take_node(self, full: dumped.FullNodeRow) -> None:
@@ -391,14 +391,14 @@ class Loader:
         node = self._node(full)
         if row.depth:
             check_name(row.name)
-            _require(self.last_names[-1] < row.name, "names of a directory are out of order")
+            _require(self.last_names[-1] < row.name, "directory entries are out of order")
             self.last_names[-1] = row.name
             self.stack[-1].entries.add(row.name, node)
             if isinstance(node, File) or row.version:
                 account((self.stack[-1],), node, 1)
-                self.stack[-1].stretch(row.name, node)
+                self.stack[-1].extend_bounds(row.name, node)
         else:
-            self._place_tree(node, row)
+            self._attach_tree(node, row)
         if isinstance(node, Directory):
             self.directories.append(node)
             if not row.version:
@@ -406,19 +406,19 @@ class Loader:
                 self.last_names.append("")
 
     def _close(self, depth: int) -> None:
-        """Directories deeper than `depth` are complete: their totals go up, and into the trash's."""
+        """Pop the completed directories at `depth` and deeper, adding their totals to their parents."""
         while len(self.stack) > depth:
             directory = self.stack.pop()
             self.last_names.pop()
             if self.stack:
                 account((self.stack[-1],), directory, 1)
-                self.stack[-1].stretch(self.last_names[-1], directory)
+                self.stack[-1].extend_bounds(self.last_names[-1], directory)
 
-    def _place_tree(self, node: Node, row: dumped.NodeRow) -> None:
+    def _attach_tree(self, node: Node, row: dumped.NodeRow) -> None:
         self._complete_trash()
         if row.name == SEPARATION:
             if not isinstance(node, Directory) or not 0 < row.size <= len(self.directories):
-                raise ValueError("a copy is of nothing")
+                raise ValueError("an incremental copy has no source directory")
             self.parts.sharing.restore(self.directories[row.size - 1].entries, node)
             return
         number = self.trees
@@ -431,13 +431,13 @@ class Loader:
             self.trash_node = node
         elif number <= len(self.trash_rows) + len(self.snapshot_rows):
             if not isinstance(node, Directory):
-                raise ValueError("a snapshot is not of a directory")
+                raise ValueError("a snapshot root is not a directory")
             self.snapshot_nodes.append(node)
         else:
             self.parts.released.append(node)
 
     def _complete_trash(self) -> None:
-        """The tree of a trash entry is complete, and so are the totals that the trash adds up."""
+        """Add the pending trash entry. This is deferred until its tree is loaded, because the trash sums its totals."""
         node, self.trash_node = self.trash_node, None
         if node is not None:
             row = self.trash_rows[self.trashed_count]
@@ -446,14 +446,14 @@ class Loader:
 
     def _node(self, full: dumped.FullNodeRow) -> Node:
         row = full.node
-        _require(0 < row.inode < self.parts.namespace.next_id, "an inode is not below the counter")
+        _require(0 < row.inode < self.parts.namespace.next_id, "inode number out of range")
         if not row.replication:
             return self._directory(full)
         is_whole = len(row.extents) == ID_SIZE or len(row.extents) % extents.RECORD.size == 0
-        _require(is_whole, "an extent list is cut short")
+        _require(is_whole, "an extent list is truncated")
         packed, size, chunks = row.extents, row.size, self.parts.chunks
         try:
-            if len(packed) == ID_SIZE:  # nearly all files: share the objects that the chunk map keeps, too
+            if len(packed) == ID_SIZE:  # the common single-chunk file: reuse the chunk map's objects to save memory
                 packed = handle = self.keys[packed[0] % KEY_TABLES][ChunkHandle(packed)]
                 length = chunks.reference(handle, row.replication)
                 size = length if length == size else size
@@ -463,7 +463,9 @@ class Loader:
         except KeyError:
             raise ValueError("a file uses an unknown chunk") from None
         version = row.inode if row.version == row.inode else row.version
-        attributes = made(full.mode or FILE_MODE, full.uid, full.gid, row.replication, full.link, full.xattrs)
+        attributes = make_attributes(
+            full.mode or FILE_MODE, full.uid, full.gid, row.replication, full.link, full.xattrs
+        )
         self.parts.has_links |= bool(full.link)
         mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)
         return File(row.inode, version, mtime_us, full.ctime_us or mtime_us, attributes, size, packed)
@@ -471,16 +473,16 @@ class Loader:
     def _directory(self, full: dumped.FullNodeRow) -> Directory:
         row = full.node
         mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)
-        attributes = made(full.mode or DIRECTORY_MODE, full.uid, full.gid, 0, b"", full.xattrs)
+        attributes = make_attributes(full.mode or DIRECTORY_MODE, full.uid, full.gid, 0, b"", full.xattrs)
         if not row.version:
             return Directory(row.inode, mtime_us, full.ctime_us or mtime_us, attributes)
-        _require(0 < row.version <= len(self.directories), "a directory shares the entries of one that comes later")
+        _require(0 < row.version <= len(self.directories), "a directory shares the entries of a later directory")
         known = self.directories[row.version - 1]
-        _require(known not in self.stack, "a directory shares the entries of one that it is in")
-        twin = share(known)
-        twin.inode, twin.mtime_us, twin.ctime_us = row.inode, mtime_us, full.ctime_us or mtime_us
-        twin.attributes = attributes
-        return twin
+        _require(known not in self.stack, "a directory shares the entries of its ancestor")
+        clone = share(known)
+        clone.inode, clone.mtime_us, clone.ctime_us = row.inode, mtime_us, full.ctime_us or mtime_us
+        clone.attributes = attributes
+        return clone
 
     def _take_session(self, row: dumped.SessionRow) -> None:
         results = dict(row.results)
@@ -494,24 +496,24 @@ class Loader:
         parts = self.parts
         _require(len(self.snapshot_nodes) == len(self.snapshot_rows), "the tree of a snapshot is missing")
         for row, root in zip(self.snapshot_rows, self.snapshot_nodes, strict=True):
-            if (shelf := parts.snapshots.shelf(row.directory)) is None:
+            if (snapshot_dir := parts.snapshots.snapshot_dir(row.directory)) is None:
                 _require(isinstance(parts.namespace.find(row.directory), Directory), "a file has snapshots")
-                shelf = parts.snapshots.open_shelf(row.directory, row.shelf_inode, row.shelf_ms)
-            _require(row.name not in shelf.created_ms, "a snapshot is there twice")
+                snapshot_dir = parts.snapshots.create_snapshot_dir(row.directory, row.shelf_inode, row.shelf_ms)
+            _require(row.name not in snapshot_dir.created_ms, "duplicate snapshot")
             parts.snapshots.add(row.directory, row.name, root, row.created_ms)
-            shelf.content.entries_changed(1000 * row.shelf_ms)
+            snapshot_dir.content.entries_changed(1000 * row.shelf_ms)
         for path in sorted(parts.quotas):
             _require(isinstance(parts.namespace.find(path), Directory), "a file has a quota")
 
 
-_TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in the order of a dump
+_TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in checkpoint order
     dumped.Servers: Loader._take_server,
     dumped.Chunks: Loader._take_chunk,
     dumped.GarbageRows: Loader._take_garbage,
     dumped.TrashRows: Loader._take_trash,
     dumped.SnapshotRows: Loader._take_snapshot,
     dumped.QuotaRows: Loader._take_quota,
-    dumped.Nodes: Loader._take_early_node,
+    dumped.Nodes: Loader._take_level_1_node,
     dumped.FullNodes: Loader._take_node,
     dumped.Sessions: Loader._take_session,
     dumped.TailRows: Loader._take_tail,

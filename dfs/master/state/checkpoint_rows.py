@@ -1,7 +1,7 @@
-"""The rows and tables of a dumped state: what a checkpoint consists of (dfs.master.state.checkpoint).
+"""The row and table types of a checkpoint; dfs.master.state.checkpoint reads and writes them.
 
-New fields go to the end with an empty default (0, false, ""), so that old dumps can be loaded, and new ones by the
-release before until the level is raised (dfs.master.state.commands).
+Add a new field last, with an empty default (0, False, ""). Old checkpoints then still load, and the previous release
+can load new ones until the feature level is raised (see dfs.master.state.commands).
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """The first piece."""
+    """The header: the first piece of a checkpoint."""
 
-    version: int  # the level of the state
+    version: int  # the feature level
     clock_ms: int
     trash_keep_ms: int
     replication: int
@@ -40,11 +40,11 @@ class ServerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Servers(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    rows: list[ServerRow]  # the registry, in the order of joining
+    rows: list[ServerRow]  # in registration order
 
 
 class ChunkRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A chunk and its registered replicas; references and goal follow from the trees."""
+    """A chunk and its registered replicas. Its reference count and replication goal are derived from the files."""
 
     handle: ChunkHandle
     length: int
@@ -53,7 +53,7 @@ class ChunkRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Chunks(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    rows: list[ChunkRow]  # the chunk map, in its order
+    rows: list[ChunkRow]  # in the chunk map's iteration order
 
 
 class GarbageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -70,10 +70,10 @@ class GarbageRows(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class NodeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A node below the last row of one `depth` less; depth 0 is a root. `replication` 0 marks a directory.
+    """A file or directory, in depth-first order. Its parent is the preceding row of `depth` - 1; depth 0 is a root.
 
-    `version` of a directory: 0, or the number of the directory row (from 1, all trees together) whose entries it
-    shares; no rows of its own follow then.
+    `replication` 0 marks a directory. A directory with a nonzero `version` has no child rows: it shares the entries of
+    the directory row with that number (counted from 1 across all trees).
     """
 
     depth: int
@@ -87,11 +87,11 @@ class NodeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Nodes(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Trees one after another: the live one, those of the trash entries in their order, those of the snapshots in
-    theirs, those being released, and copies of large shared directories in the making.
+    """All trees, in this order: the live namespace, trash entries, snapshots, the release queue, incremental copies.
 
-    The root row of such a copy has the name SEPARATION, and as `size` the number of the directory row (from 1, all
-    trees together) whose entries are being copied."""
+    The root row of an incremental copy is named `SEPARATION`. Its `size` is the number of the directory row (counted
+    from 1 across all trees) whose entries are being copied.
+    """
 
     rows: list[NodeRow]
 
@@ -100,9 +100,9 @@ class FullNodeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node with its attributes."""
 
     node: NodeRow
-    mtime_rest_us: int = 0  # what its time has beyond `mtime_ms`
-    ctime_us: int = 0  # 0: the same time
-    mode: int = 0  # 0: the default of a file or directory
+    mtime_rest_us: int = 0  # the sub-millisecond part of the mtime
+    ctime_us: int = 0  # 0: equal to the mtime
+    mode: int = 0  # 0: the default mode for a file or directory
     uid: int = 0
     gid: int = 0
     link: bytes = b""
@@ -110,19 +110,19 @@ class FullNodeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FullNodes(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """What `Nodes` is before LEVEL_ATTRIBUTES."""
+    """Replaces `Nodes` from LEVEL_ATTRIBUTES on."""
 
     rows: list[FullNodeRow]
 
 
 class ClockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The time that the next change of a file gets at least."""
+    """The lowest timestamp that the next file change can get."""
 
     next_us: int
 
 
 class Clocks(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    rows: list[ClockRow]  # one; none before LEVEL_ATTRIBUTES
+    rows: list[ClockRow]  # exactly one row; absent before LEVEL_ATTRIBUTES
 
 
 class TrashRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -134,11 +134,11 @@ class TrashRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TrashRows(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    rows: list[TrashRow]  # the trash by id
+    rows: list[TrashRow]  # sorted by ID
 
 
 class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`results`: pairs of sequence and encoded reply, a row may continue the one before it (same session)."""
+    """A client session. `results` holds (sequence number, encoded reply); a large session spans consecutive rows."""
 
     session: SessionId
     first_unacked: int
@@ -147,11 +147,11 @@ class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Sessions(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    rows: list[SessionRow]  # sessions in the order of their last use
+    rows: list[SessionRow]  # least recently used first
 
 
 class ModeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What an administrator wants of a registered server, where that is anything."""
+    """The mode of a chunk server that is being drained or is in maintenance."""
 
     server_id: ServerId
     is_leaving: bool
@@ -159,11 +159,11 @@ class ModeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ServerModes(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    rows: list[ModeRow]  # modes of servers, in the order of the registry
+    rows: list[ModeRow]  # in registration order
 
 
 class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A snapshot; its subtree is among the trees of `Nodes`. `shelf_inode` and `shelf_ms` are those of its shelf."""
+    """A snapshot, whose tree is in `Nodes`. `shelf_inode` and `shelf_ms` are the inode and mtime of `.snapshot`."""
 
     directory: str
     name: str
@@ -173,7 +173,7 @@ class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SnapshotRows(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    rows: list[SnapshotRow]  # snapshots by directory and name
+    rows: list[SnapshotRow]  # sorted by directory and name
 
 
 class QuotaRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -185,17 +185,17 @@ class QuotaRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class QuotaRows(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    rows: list[QuotaRow]  # quotas by path
+    rows: list[QuotaRow]  # sorted by path
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """The last piece: how many rows went before, so that a dump cut short is noticed."""
+    """The end marker. Its row count detects a checkpoint with missing pieces."""
 
     row_count: int
 
 
 class TailRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The open tail of a file."""
+    """The open tail chunk of a file."""
 
     path: str
     handle: ChunkHandle
@@ -209,7 +209,7 @@ class TailRows(msgspec.Struct, frozen=True, array_like=True, tag=12):
 
 
 class AppenderRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One remembered appender of a file (`appender` empty: the file's history has none); rows of one file follow."""
+    """One appender of a file. A file's rows are consecutive; a file without appenders has one with `appender` empty."""
 
     inode: int
     versions: tuple[int, ...]
@@ -220,46 +220,46 @@ class AppenderRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AppenderRows(msgspec.Struct, frozen=True, array_like=True, tag=13):
-    rows: list[AppenderRow]  # the histories of files that records were appended to
+    rows: list[AppenderRow]  # the record append history of each file
 
 
 class WriterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a writer was allocated before `floor_ms` was given up; writer 0 stands for all that are not listed."""
+    """The writer's uncommitted chunks allocated before `floor_ms` are abandoned. Writer 0 covers unlisted writers."""
 
     writer: int
     floor_ms: int
-    life: int  # of the state, in the row of writer 0
-    is_imported: bool = False  # the state; in the first row
+    life: int  # the incarnation ID; set only in the row of writer 0
+    is_imported: bool = False  # whether the state was imported; set only in the row of writer 0
 
 
 class WriterRows(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    rows: list[WriterRow]  # writers (dfs.master.state.sessions); none before the level that brought them
+    rows: list[WriterRow]  # see dfs.master.state.sessions; absent before LEVEL_WRITERS
 
 
 class InlineRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The bytes of a chunk that has them in the state."""
+    """The data of an inline chunk."""
 
     handle: ChunkHandle
     content: bytes
 
 
 class InlineRows(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    rows: list[InlineRow]  # inline chunks, oldest first; none before the level that brought them
+    rows: list[InlineRow]  # oldest first; absent before LEVEL_INLINE
 
 
 class HolderRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who has locks, and for how long it was silent."""
+    """A lock holder, and the time since it last renewed its lease."""
 
     holder: bytes
     silent_ms: int
 
 
 class HolderRows(msgspec.Struct, frozen=True, array_like=True, tag=18):
-    rows: list[HolderRow]  # the silent longest first; none before the level that brought them
+    rows: list[HolderRow]  # least recently renewed first; absent before LEVEL_LOCKS
 
 
 class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A lock."""
+    """A `flock` or `fcntl` lock on a byte range."""
 
     inode: int
     is_flock: bool
@@ -272,7 +272,7 @@ class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class LockRows(msgspec.Struct, frozen=True, array_like=True, tag=19):
-    rows: list[LockRow]  # by what they are on, and there in their order
+    rows: list[LockRow]  # sorted by inode, lock type and range
 
 
 Row: TypeAlias = (

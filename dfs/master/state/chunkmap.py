@@ -1,11 +1,11 @@
-"""The chunk map: every sealed chunk, where its replicas are, and how many extents use it.
+"""The chunk map: the replica locations and reference count of every sealed chunk.
 
-Released chunks are garbage until every server has confirmed that they are gone.
+A chunk that loses its last reference is tracked as garbage until every server has confirmed deleting its replica.
 
-Made for millions of chunks: no record here is one that the garbage collector looks at, a chunk is 150 bytes with its
-key and its place, and no table is so large that its growth, or a walk through one piece of it, is felt.
+The map is designed for millions of chunks. Python's garbage collector tracks none of the records, a chunk takes 150
+bytes including its key and dict slot, and the map is sharded so that neither a resize nor a scan causes a long pause.
 
-GFS (SOSP 2003) section 2.6.1; differs: replica locations are part of the replicated state.
+Unlike GFS (SOSP 2003, section 2.6.1), replica locations are part of the replicated state.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from dfs.master.state.views import ChunkView, GarbageChunk
 from dfs.net.frames import PAYLOAD_SIZE_MAX
 
 CHUNK_LENGTH_MAX = PAYLOAD_SIZE_MAX  # bytes
-SETS_PER_PIECE = 300  # judged between two breaths of the loop: about 3 ms
-TAKEN_APART_STEP = 4_000  # objects freed at a time, of a state that was replaced: about a millisecond
+SETS_PER_PIECE = 300  # replica sets checked before yielding to the event loop: about 3 ms
+FREE_STEP_MAX = 4_000  # objects of a replaced state that are freed per step: about 1 ms
 KeyT = TypeVar("KeyT")
-_SHARDS = 256  # by the first byte of a handle, which is random: a walk and the growth of a table go in small pieces
+_SHARDS = 256  # indexed by the first byte of the handle, which is random
 
 
 class ReplicaSet(msgspec.Struct, gc=False):
-    """A goal and a combination of servers that some chunks share: `count` of them, with `size` bytes together."""
+    """The chunks that have the same servers and replication goal: there are `count`, totalling `size` bytes."""
 
     servers: tuple[ServerId, ...]
     goal: int
@@ -40,7 +40,7 @@ class ReplicaSet(msgspec.Struct, gc=False):
 
 
 class Chunk(msgspec.Struct, gc=False):
-    """A sealed chunk. `replicas` outlives it (owned by the map), so no cycle can pass through here."""
+    """A sealed chunk. It cannot be part of a reference cycle, so GC tracking is off."""
 
     length: int
     crc: int
@@ -49,7 +49,7 @@ class Chunk(msgspec.Struct, gc=False):
 
 
 class Garbage(msgspec.Struct, gc=False):
-    """A released chunk that `servers` have not confirmed to be gone; the map owns it."""
+    """A released chunk whose deletion `servers` have not confirmed yet."""
 
     length: int
     servers: tuple[ServerId, ...]
@@ -57,19 +57,21 @@ class Garbage(msgspec.Struct, gc=False):
 
 
 class ChunkMap:
-    """Known chunks and garbage, both iterated in an order that is the same on every replica.
+    """Referenced chunks and garbage chunks. Both iterate in the same order on every master.
 
-    Chunks are by the first byte of their handles, then as they came; garbage is oldest first.
-    The goal of a chunk is the highest replication of the files (live, in the trash, or being released) that use it.
-    Nearly all chunks are used with one replication only; the counts of the others are in `_levels`.
+    Chunks are ordered by the first byte of the handle, then by insertion. Garbage is ordered oldest first.
+
+    A chunk's goal is the highest replication factor of the files that reference it, including files in the trash, in
+    snapshots and in the release queue. Nearly all chunks are referenced with a single factor; `_by_factor` holds the
+    per-factor reference counts of the others.
     """
 
     def __init__(self) -> None:
         self._shards: tuple[dict[ChunkHandle, Chunk], ...] = tuple({} for _ in range(_SHARDS))
         self._count = 0
         self._sets: dict[int, dict[tuple[ServerId, ...], ReplicaSet]] = {}  # goal -> servers -> set
-        self._ids: dict[ServerId, ServerId] = {}  # one object for each id, however many sets name it
-        self._levels: dict[ChunkHandle, dict[int, int]] = {}  # replication -> extents, of chunks with several
+        self._ids: dict[ServerId, ServerId] = {}  # interned server IDs
+        self._by_factor: dict[ChunkHandle, dict[int, int]] = {}  # handle -> replication factor -> references
         self._garbage: dict[ChunkHandle, Garbage] = {}
         self._garbage_counts: Counter[ServerId] = Counter()
         self.garbage_stored_size = 0
@@ -88,7 +90,7 @@ class ChunkMap:
 
     @property
     def unused_count(self) -> int:
-        """Return how many chunks were added and not referenced since, O(replica sets): none between two commands."""
+        """The number of chunks added but not yet referenced; 0 between commands. O(replica sets)."""
         return sum(replicas.count for replicas in self._sets.get(0, {}).values())
 
     @property
@@ -109,16 +111,16 @@ class ChunkMap:
         return ChunkView(chunk.length, chunk.crc, replicas.goal, servers, chunk.reference_count)
 
     def handles(self, first_piece: int = 0) -> Iterator[list[ChunkHandle]]:
-        """Yield all handles in pieces, each as it is when its turn comes. Changes in between are allowed.
+        """Yield all handles, one shard at a time. The map may change between shards.
 
-        A chunk that is known from the first piece to the last is in one of them: of a million, 4,000 in each.
-        They begin with number `first_piece` and go round; their number never changes.
+        A chunk that exists throughout the scan is yielded exactly once. The scan starts at shard `first_piece` and
+        wraps around. The number of shards is fixed, so each has about 4,000 handles per million chunks.
         """
         for number in range(_SHARDS):
             yield list(self._shards[(first_piece + number) % _SHARDS])
 
     def handles_on(self, server_id: ServerId) -> Iterator[list[ChunkHandle]]:
-        """Yield the handles of the chunks that are registered on a server, in pieces as `handles` does."""
+        """Yield the handles of the chunks that have a registered replica on a server, one shard at a time."""
         for shard in self._shards:
             yield [handle for handle, chunk in shard.items() if server_id in chunk.replicas.servers]
 
@@ -127,9 +129,9 @@ class ChunkMap:
             yield from shard.items()
 
     def garbage(self, start_at: int = 0) -> Iterator[GarbageChunk]:
-        """Yield garbage, oldest first, from number `start_at` on (skipping a million takes 10 ms).
+        """Yield garbage chunks, oldest first, from index `start_at`. Skipping a million takes 10 ms.
 
-        Take a bounded number, and apply nothing in between.
+        The caller must consume a bounded number and apply no command while iterating.
         """
         for handle, item in islice(self._garbage.items(), start_at, None):
             yield GarbageChunk(handle, item.length, item.servers, item.since_ms)
@@ -142,10 +144,10 @@ class ChunkMap:
         return item is not None and server_id in item.servers
 
     def tallies(self, live: Collection[ServerId] | None) -> Iterator[tuple[int, int, int, int, int]]:
-        """Yield (registered replicas, live replicas, goal, chunk count, bytes), once for each first three.
+        """Yield (registered replicas, live replicas, goal, chunk count, bytes), grouped by the first three.
 
-        O(replica sets): 45 ms for 115,000 of them, which a hundred servers make of many chunks. Inline chunks come with
-        the goal 0 and as many live replicas as they are to have: they lack nothing.
+        O(replica sets): 45 ms for 115,000 sets, which a large cluster of 100 servers can have. Inline chunks are
+        reported with goal 0 and with their real goal as the live count, so they never appear under-replicated.
         """
         dead = frozenset(() if live is None else self._ids.keys() - frozenset(live))
         for goal, sets in self._sets.items():
@@ -166,20 +168,20 @@ class ChunkMap:
                 yield count, live_count, goal, chunk_count, size
 
     def sets_to_heal(self) -> Iterator[list[ReplicaSet]]:
-        """Yield all sets in pieces, each as of its moment, but those of inline chunks: nothing is to be done there."""
+        """Yield the replica sets in batches, except those of inline chunks. The map may change between batches."""
         sets = [replicas for sets in self._sets.values() for replicas in sets.values()]
         for start in range(0, len(sets), SETS_PER_PIECE):
             piece = sets[start : start + SETS_PER_PIECE]
             yield [replicas for replicas in piece if replicas.count and not is_inline(replicas.servers)]
 
     def sets_on(self, server_id: ServerId) -> list[ReplicaSet]:
-        """Return the sets that name a server, O(replica sets)."""
+        """Return the replica sets that include a server. O(replica sets)."""
         return [found for sets in self._sets.values() for found in sets.values() if server_id in found.servers]
 
     def select(
         self, handles: Iterable[ChunkHandle], wanted: Mapping[tuple[tuple[ServerId, ...], int], KeyT]
     ) -> list[tuple[ChunkHandle, KeyT]]:
-        """Return those of `handles` whose (registered servers, goal) is wanted, and what stands there for it."""
+        """Return (handle, value in `wanted`) for each chunk whose (registered servers, goal) is a key of `wanted`."""
         found = []
         for handle in handles:
             chunk = self._find(handle)
@@ -190,7 +192,7 @@ class ChunkMap:
         return found
 
     def replica_count_of(self, server_id: ServerId) -> int:
-        """Count the chunks that name a server, O(replica sets)."""
+        """Count the chunks that have a registered replica on a server. O(replica sets)."""
         return sum(replicas.count for replicas in self.sets_on(server_id))
 
     def garbage_count_of(self, server_id: ServerId) -> int:
@@ -208,9 +210,9 @@ class ChunkMap:
         reference_count: int = 0,
         content: bytes = b"",
     ) -> None:
-        """Make a chunk known that so many extents of files with this replication use.
+        """Add a chunk that is referenced by `reference_count` extents of files with this replication factor.
 
-        With 0 of both it must be referenced in the same command. `content`: the bytes of an inline one.
+        If both are 0, the same command must go on to reference the chunk. `content` is the data of an inline chunk.
         """
         if content:
             self.inline.put(handle, content)
@@ -222,22 +224,22 @@ class ChunkMap:
         replicas.size += length
 
     def reference(self, handle: ChunkHandle, replication: int) -> int:
-        """Count one more extent, of a file with this replication; return the chunk's length."""
+        """Add a reference from a file with this replication factor; return the chunk's length."""
         chunk = self._shards[handle[0]][handle]
         self._recount(handle, chunk, replication, 1)
         return chunk.length
 
     def reference_file(self, packed: bytes, replication: int) -> None:
-        """Count the extents of one more file; quick for a file that is one whole chunk, as nearly all are."""
+        """Add a reference for each extent of a file, with a fast path for the common single-chunk file."""
         chunk = self._shards[packed[0]].get(ChunkHandle(packed)) if packed else None
-        if chunk is not None and chunk.replicas.goal == replication and not self._levels and chunk.reference_count:
+        if chunk is not None and chunk.replicas.goal == replication and not self._by_factor and chunk.reference_count:
             chunk.reference_count += 1
             return
         for handle in extents.handles(packed):
             self.reference(handle, replication)
 
     def dereference(self, handle: ChunkHandle, replication: int, now_ms: int) -> None:
-        """Count one extent less; the last one makes the chunk garbage."""
+        """Drop a reference. Dropping the last one turns the chunk into garbage."""
         shard = self._shards[handle[0]]
         chunk = shard[handle]
         self._recount(handle, chunk, replication, -1)
@@ -256,22 +258,22 @@ class ChunkMap:
         self.garbage_stored_size += item.length * len(item.servers)
 
     def add_replica(self, handle: ChunkHandle, server_id: ServerId, length: int, crc: int) -> None:
-        """Register a replica, unless the chunk is unknown or this is another content than the sealed one."""
+        """Register a replica, unless the chunk is unknown or the length or CRC differs from the sealed chunk's."""
         chunk = self._find(handle)
         if chunk is None or chunk.length != length or chunk.crc != crc or server_id in chunk.replicas.servers:
             return
         self._move(chunk, tuple(sorted((*chunk.replicas.servers, server_id))), chunk.replicas.goal)
 
     def restore_content(self, handle: ChunkHandle, content: bytes) -> None:
-        """Make a chunk that is known an inline one; raise KeyError or ValueError when that cannot be."""
+        """Attach inline data from a checkpoint to its chunk; raise KeyError or ValueError if they do not match."""
         chunk = self._shards[handle[0]][handle]
         if len(content) != chunk.length or handle in self.inline:
-            raise ValueError("the bytes of an inline chunk are not those of the chunk")
+            raise ValueError("inline data is duplicated or does not match the chunk's length")
         self.inline.put(handle, content)
         self._move(chunk, (INLINE, *chunk.replicas.servers), chunk.replicas.goal)
 
-    def leave_to_servers(self, handle: ChunkHandle, wanted: Collection[ServerId]) -> None:
-        """Drop the bytes of an inline chunk, if all of the `wanted` servers (at least one) are known to have it."""
+    def drop_inline_data(self, handle: ChunkHandle, wanted: Collection[ServerId]) -> None:
+        """Drop a chunk's inline data if `wanted` is not empty and each of these servers has a registered replica."""
         chunk = self._find(handle)
         if chunk is not None and handle in self.inline and wanted:
             known = on_servers(chunk.replicas.servers)
@@ -280,7 +282,7 @@ class ChunkMap:
                 self._move(chunk, known, chunk.replicas.goal)
 
     def drop_replica(self, handle: ChunkHandle, server_id: ServerId) -> None:
-        """Forget a replica of a chunk or of garbage, if it was known; garbage without replicas is forgotten."""
+        """Unregister a replica of a chunk or garbage chunk, if present. Garbage is removed with its last replica."""
         chunk = self._find(handle)
         if chunk is None:
             self.forget_garbage(handle, server_id)
@@ -302,27 +304,27 @@ class ChunkMap:
 
     def _recount(self, handle: ChunkHandle, chunk: Chunk, replication: int, change: int) -> None:
         goal = chunk.replicas.goal
-        if goal == replication and not self._levels:  # by far the most
+        if goal == replication and not self._by_factor:  # fast path
             chunk.reference_count += change
             return
-        levels = self._levels.get(handle)
+        levels = self._by_factor.get(handle)
         if levels is None and (replication == goal or chunk.reference_count == 0):
             wanted = replication
         else:
             if levels is None:
-                levels = self._levels[handle] = {goal: chunk.reference_count}
+                levels = self._by_factor[handle] = {goal: chunk.reference_count}
             levels[replication] = levels.get(replication, 0) + change
             if not levels[replication]:
                 del levels[replication]
             wanted = max(levels)
             if len(levels) == 1:
-                del self._levels[handle]
+                del self._by_factor[handle]
         chunk.reference_count += change
         if wanted != goal:
             self._move(chunk, chunk.replicas.servers, wanted)
 
-    def renew(self, handle: ChunkHandle, old: int, new: int) -> None:
-        """Count an extent of a file whose replication changes from `old` to `new`."""
+    def change_replication(self, handle: ChunkHandle, old: int, new: int) -> None:
+        """Update one reference after its file's replication factor changed from `old` to `new`."""
         chunk = self._shards[handle[0]][handle]
         if chunk.reference_count == 1:
             self._move(chunk, chunk.replicas.servers, new)
@@ -341,7 +343,7 @@ class ChunkMap:
         return replicas
 
     def _move(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
-        """Let a chunk count in another set."""
+        """Move a chunk to the replica set for these servers and this goal."""
         before = chunk.replicas
         chunk.replicas = replicas = self._intern(servers, goal)
         replicas.count += 1
@@ -349,7 +351,7 @@ class ChunkMap:
         self._leave(before, chunk.length)
 
     def _leave(self, replicas: ReplicaSet, length: int) -> None:
-        """Count a chunk less; a set that counts none is forgotten."""
+        """Subtract a chunk from a replica set, and remove the set when it becomes empty."""
         replicas.count -= 1
         replicas.size -= length
         if not replicas.count:
@@ -358,21 +360,21 @@ class ChunkMap:
             if not sets:
                 del self._sets[replicas.goal]
 
-    def take_apart(self) -> Iterator[None]:
-        """Empty the map in steps of about a millisecond (at a million chunks); it is useless from the first one on."""
+    def free_in_steps(self) -> Iterator[None]:
+        """Free the map in steps of about 1 ms per million chunks. The map is unusable after the first step."""
         for shard in self._shards:
             shard.clear()
             yield
         while self._garbage:
-            for _ in range(min(TAKEN_APART_STEP, len(self._garbage))):
+            for _ in range(min(FREE_STEP_MAX, len(self._garbage))):
                 self._garbage.popitem()
             yield
-        yield from self.inline.take_apart(TAKEN_APART_STEP)
+        yield from self.inline.free_in_steps(FREE_STEP_MAX)
 
     def check_invariants(self, expected: dict[ChunkHandle, dict[int, int]]) -> None:
-        """Raise AssertionError unless the map agrees with itself and with `expected` (handle: replication: extents)."""
+        """Raise AssertionError unless the map is consistent and matches `expected` (handle -> factor -> references)."""
         chunks = dict(self.chunks())
-        assert len(chunks) == self._count, f"{len(chunks)} chunks are kept, {self._count} counted"
+        assert len(chunks) == self._count, f"{len(chunks)} chunks are stored, the counter is {self._count}"
         assert expected.keys() == chunks.keys(), (
             f"chunks used but unknown: {[id_text(h) for h in expected.keys() - chunks.keys()]}, "
             f"known but unused: {[id_text(h) for h in chunks.keys() - expected.keys()]}"
@@ -383,28 +385,28 @@ class ChunkMap:
             count, goal = chunk.reference_count, chunk.replicas.goal
             assert count == sum(levels.values()), f"{text}: {count} references, used with {levels}"
             assert goal == max(levels), f"{text}: goal {goal}, used with {levels}"
-            assert self._levels.get(handle) == (levels if len(levels) > 1 else None), f"{text}: levels {levels}"
+            assert self._by_factor.get(handle) == (levels if len(levels) > 1 else None), f"{text}: levels {levels}"
             servers = chunk.replicas.servers
             assert self._sets[goal].get(servers) is chunk.replicas, f"{text}: its replica set is not the interned one"
-            assert list(servers) == sorted(set(servers)), f"{text}: servers out of order or twice"
+            assert list(servers) == sorted(set(servers)), f"{text}: servers are unsorted or duplicated"
             number, size = tallies.get((goal, servers), (0, 0))
             tallies[goal, servers] = number + 1, size + chunk.length
         inline = {handle: chunk.length for handle, chunk in chunks.items() if is_inline(chunk.replicas.servers)}
         lengths = {handle: len(content) for handle, content in self.inline.items()}
-        assert inline == lengths, f"inline chunks have {inline} bytes, {lengths} are kept"
-        assert sum(lengths.values()) == self.inline.size, f"{self.inline.size} bytes of inline chunks are counted"
+        assert inline == lengths, f"inline chunks have lengths {inline}, their data has {lengths}"
+        assert sum(lengths.values()) == self.inline.size, f"the inline size counter, {self.inline.size}, is wrong"
         kept = {
             (goal, servers): (replicas.count, replicas.size)
             for goal, sets in self._sets.items()
             for servers, replicas in sets.items()
         }
         assert kept == tallies, f"tallies are {kept}, the chunks add up to {tallies}"
-        assert self._levels.keys() <= chunks.keys(), "levels are kept of unknown chunks"
-        assert not self._garbage.keys() & chunks.keys(), "a chunk is known and garbage"
-        assert all(item.servers for item in self._garbage.values()), "garbage without servers is kept"
+        assert self._by_factor.keys() <= chunks.keys(), "reference counts exist for unknown chunks"
+        assert not self._garbage.keys() & chunks.keys(), "a chunk is both referenced and garbage"
+        assert all(item.servers for item in self._garbage.values()), "a garbage chunk has no servers"
         stored = sum(item.length * len(item.servers) for item in self._garbage.values())
         assert stored == self.garbage_stored_size, f"garbage counted {self.garbage_stored_size} B, adds up to {stored}"
         counts = Counter(server for item in self._garbage.values() for server in item.servers)
         assert counts == self._garbage_counts, f"garbage by server is {self._garbage_counts}, adds up to {counts}"
         since = [item.since_ms for item in self._garbage.values()]
-        assert since == sorted(since), "garbage is not kept oldest first"
+        assert since == sorted(since), "garbage is not ordered oldest first"

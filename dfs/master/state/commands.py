@@ -1,16 +1,14 @@
-"""The commands that change the replicated state, and how they stand in the Raft log.
+"""The commands that the leader generates, and the encoding of all commands in the Raft log.
 
-A client's mutation (dfs.net.messages.Mutation) is a command as it is. The leader's own commands are below; their type
-numbers are never accepted at a port. Time, ids and placement are drawn by the leader before and travel inside.
+A client's mutation (`dfs.net.messages.Mutation`) is logged as it is. The commands below are internal: no port accepts
+their type codes. The leader chooses timestamps, IDs and replica placement beforehand and includes them in the command.
 
-A new command is born with a level (dfs.feature_level): it stands in `machine.SINCE`. A new field
-of an old one comes last, its
-default is empty (0, false, ""), and it stays so until its level is reached.
+A new command needs a feature level (dfs.feature_level) and an entry in `raft_state.SINCE`. A new field of an existing
+command goes last, has an empty default (0, False, ""), and stays empty until the cluster reaches its feature level.
 
-msgspec drops fields behind those that it knows. That is right between a client and a server; in the replicated state
-this master would part from the others without a word. So what a newer program wrote and this one does not know is
-refused before anything is applied or loaded. Only a further field that is empty says nothing: a newer program writes
-what makes no use of it, and both go on side by side until the level is raised.
+msgspec ignores unknown trailing fields. That suits the client protocol, but here it would make masters diverge
+silently. A master therefore refuses a log entry or checkpoint with unknown content before it applies any of it. Unknown
+fields that are empty are accepted, so that old and new releases can run together until the feature level is raised.
 """
 
 from __future__ import annotations
@@ -25,14 +23,14 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.net import messages as m
 from dfs.net.parts import AppenderState, Part
 
-ORPHAN_GRACE_MS = 24 * 60 * 60 * 1000  # until a leader proposes what its configuration says
+ORPHAN_GRACE_MS = 24 * 60 * 60 * 1000  # the default until a leader proposes its configured value
 
 BALANCE_AUTOMATIC, BALANCE_ASKED, BALANCE_STOPPED = BALANCE_MODES = (0, 1, 2)
 BALANCE_THRESHOLD_MAX_PPM = 1_000_000
 
 
 class ReplicaChange(Part, frozen=True, array_like=True):
-    """A server got (`is_added`) or lost a replica. An added one of another length or CRC than the map's is ignored."""
+    """A server gained (`is_added`) or lost a replica. A new replica with the wrong length or CRC is ignored."""
 
     handle: ChunkHandle
     is_added: bool
@@ -52,7 +50,7 @@ class PutServer(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0801)
 class ChangeReplicas(m.Message, frozen=True, array_like=True):
-    """Correct the chunk map by what one server said. Unknown handles and unknown servers are ignored."""
+    """Update the chunk map from one server's report. Unknown handles and unknown servers are ignored."""
 
     server_id: ServerId
     changes: tuple[ReplicaChange, ...]
@@ -60,14 +58,14 @@ class ChangeReplicas(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0802)
 class ExpireTrash(m.Message, frozen=True, array_like=True):
-    """Release at most `limit` trash entries whose time has come by the state clock. Reply: EmptyTrashReply."""
+    """Release up to `limit` trash entries that have expired by the state clock. Reply: EmptyTrashReply."""
 
     limit: int
 
 
 @m.message(0x0803)
 class ForgetGarbage(m.Message, frozen=True, array_like=True):
-    """`server_id` confirmed that these garbage chunks are gone from it."""
+    """Record that `server_id` has deleted its replicas of these garbage chunks."""
 
     server_id: ServerId
     handles: tuple[ChunkHandle, ...]
@@ -75,7 +73,7 @@ class ForgetGarbage(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0804)
 class ExpireSessions(m.Message, frozen=True, array_like=True):
-    """Drop at most `limit` sessions unused since `idle_ms` by the state clock."""
+    """Drop up to `limit` sessions that have been idle for `idle_ms` by the state clock."""
 
     idle_ms: int
     limit: int
@@ -83,11 +81,11 @@ class ExpireSessions(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0805)
 class SetOptions(m.Message, frozen=True, array_like=True):
-    """Replicated settings; a new leader proposes them when its configuration differs from the state's.
+    """Change the replicated settings. A new leader proposes this when its configuration differs from the state.
 
-    `trash_keep_ms` counts for entries that are in the trash already, too; 0 switches the trash off. `replication` is
-    the default of files that are created without one. `orphan_grace_ms`: how long after its allocation a chunk may be
-    committed; later its replicas are orphans, and deleted.
+    `trash_keep_ms` also applies to existing trash entries; 0 disables the trash. `replication` is the default for new
+    files. `orphan_grace_ms` is how long after allocation a chunk may be committed; after that, its replicas are deleted
+    as orphans.
     """
 
     trash_keep_ms: int
@@ -97,8 +95,10 @@ class SetOptions(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0806)
 class SetServerMode(m.Message, frozen=True, array_like=True):
-    """What an administrator wants of a server: it shall be drained, or its silence be borne until a moment of the
-    state clock (0 = it is not). Both stay through leader changes and new registrations."""
+    """Mark a server as draining, or as in maintenance until a time of the state clock (0: not in maintenance).
+
+    Both settings survive leader changes and re-registration of the server.
+    """
 
     server_id: ServerId
     is_leaving: bool
@@ -107,14 +107,14 @@ class SetServerMode(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0807)
 class ForgetServer(m.Message, frozen=True, array_like=True):
-    """Take a server out of the registry. `Conflict` while a chunk or garbage still names it."""
+    """Remove a server from the registry. Fails with `Conflict` while it has replicas, garbage or open tail chunks."""
 
     server_id: ServerId
 
 
 @m.message(0x0808)
 class TrimReplicas(m.Message, frozen=True, array_like=True):
-    """Unlist replicas of one server, of those chunks only that have more registered replicas than their goal."""
+    """Unregister a server's replicas of these chunks, skipping any chunk that is not over-replicated."""
 
     server_id: ServerId
     handles: tuple[ChunkHandle, ...]
@@ -122,8 +122,7 @@ class TrimReplicas(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0809)
 class SetBalance(m.Message, frozen=True, array_like=True):
-    """What an administrator wants of balance: `mode` is one of BALANCE_MODES; `threshold_ppm` counts when it is asked
-    for, in millionths."""
+    """Set the balancer's mode, one of BALANCE_MODES. `threshold_ppm` (parts per million) applies to BALANCE_ASKED."""
 
     mode: int
     threshold_ppm: int = 0
@@ -131,22 +130,25 @@ class SetBalance(m.Message, frozen=True, array_like=True):
 
 @m.message(0x080A)
 class RaiseLevel(m.Message, frozen=True, array_like=True):
-    """All nodes understand this level: what it brought may be used from here on. It never falls."""
+    """Raise the feature level after all nodes support it. The level never decreases."""
 
     level: int
 
 
 @m.message(0x080C)
 class BeginLife(m.Message, frozen=True, array_like=True):
-    """Give a state that has none the number by which it knows the chunks that are allocated from now on."""
+    """Assign the incarnation ID that marks chunk handles allocated from now on. Ignored if the state has one."""
 
     life: int
 
 
 @m.message(0x080B)
 class GiveUpWrites(m.Message, frozen=True, array_like=True):
-    """Let uncommitted chunks never be committed any more: all of `writers`; and those that were allocated before
-    `horizon_ms` of everybody but the `living`, who were heard since. Reply: Done."""
+    """Abandon uncommitted chunks, so that they can never be committed. Reply: Done.
+
+    This covers all chunks allocated so far to `writers`, and chunks allocated before `horizon_ms` to any writer except
+    those in `living`, which have been active since then.
+    """
 
     writers: tuple[int, ...]
     horizon_ms: int = 0
@@ -154,7 +156,7 @@ class GiveUpWrites(m.Message, frozen=True, array_like=True):
 
 
 class InlineMove(Part, frozen=True, array_like=True, gc=False):
-    """Which servers an inline chunk is left to."""
+    """An inline chunk and the chunk servers that now store it."""
 
     handle: ChunkHandle
     servers: tuple[ServerId, ...]
@@ -162,9 +164,10 @@ class InlineMove(Part, frozen=True, array_like=True, gc=False):
 
 @m.message(0x080D)
 class MoveInline(m.Message, frozen=True, array_like=True):
-    """Drop the bytes of inline chunks that chunk servers have, if the map still names all those servers. Reply: Done.
+    """Drop the inline data of chunks that have been written to chunk servers. Reply: Done.
 
-    So a replica that was lost since it was stored does not count, and whatever became of a chunk meanwhile stays so.
+    A chunk is skipped unless the chunk map still lists all of its `servers`. A replica lost in the meantime therefore
+    does not count, and the command never overwrites a newer replica location.
     """
 
     moves: tuple[InlineMove, ...]
@@ -172,11 +175,11 @@ class MoveInline(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0818)
 class BeginTail(m.Message, frozen=True, array_like=True):
-    """Make a chunk the open tail of a file; the chain has created it already. Reply: Done.
+    """Make a chunk the open tail of a file. The replication chain has already created the chunk. Reply: Done.
 
-    `inode` and `version` are the file's when its appenders were read (`Conflict` otherwise); 0 makes the file.
-    `reserves`: all that the tail may take counts for the quotas; commands from before that was so do not say it, and
-    must have the outcome they had: records were acknowledged since.
+    `inode` and `version` must still be what the leader saw when it read the file's appenders, or the command fails with
+    `Conflict`; 0 creates the file. `reserves` charges the tail's maximum size to quotas. Older log entries lack this
+    flag and must replay with their original outcome, because records were acknowledged on the strength of it.
     """
 
     path: str
@@ -186,14 +189,14 @@ class BeginTail(m.Message, frozen=True, array_like=True):
     servers: tuple[ServerId, ...]  # head first
     size_max: int
     reserves: bool = False
-    creator: tuple[int, int] | None = None  # of the file; None before LEVEL_ATTRIBUTES
+    creator: tuple[int, int] | None = None  # UID and GID for a new file; None before LEVEL_ATTRIBUTES
 
 
 @m.message(0x0819)
 class CommitTail(m.Message, frozen=True, array_like=True):
-    """The open tail of a file was sealed: its bytes become an extent, its appenders are remembered. Reply: Done.
+    """Append a sealed tail chunk to its file as an extent, and record the state of its appenders. Reply: Done.
 
-    `length` 0: nothing was appended, and there is no chunk.
+    `length` 0 means that nothing was appended, and no chunk is added.
     """
 
     path: str
@@ -207,7 +210,7 @@ class CommitTail(m.Message, frozen=True, array_like=True):
 
 @m.message(0x081A)
 class ForgetAppenders(m.Message, frozen=True, array_like=True):
-    """Drop at most `limit` appenders that were silent for `idle_ms` by the state clock."""
+    """Drop up to `limit` appenders that have been idle for `idle_ms` by the state clock."""
 
     idle_ms: int
     limit: int
@@ -215,8 +218,7 @@ class ForgetAppenders(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0820)
 class ExpireLocks(m.Message, frozen=True, array_like=True):
-    """Count `passed_ms` as silence of all who hold locks; drop at most `limit` of those whom nobody heard for `idle_ms`
-    of it. Reply: Done."""
+    """Advance the lease clock by `passed_ms`, then drop up to `limit` lock holders idle for `idle_ms`. Reply: Done."""
 
     idle_ms: int
     passed_ms: int
@@ -224,7 +226,7 @@ class ExpireLocks(m.Message, frozen=True, array_like=True):
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A command in the log: the leader's wall clock at proposal, the type number and the encoded command."""
+    """A log entry: the leader's wall-clock time at proposal, the type code and the encoded command."""
 
     now_ms: int
     type_code: int
@@ -236,40 +238,40 @@ _DECODER: msgspec.msgpack.Decoder[Envelope] = msgspec.msgpack.Decoder(Envelope)
 
 
 def encode_command(now_ms: int, command: m.Message) -> bytes:
-    """Return the log entry of a command; raise `ProtocolError` for one that would end every master."""
+    """Encode a log entry; raise `ProtocolError` if it would not decode, because that would stop every master."""
     body = m.encode(command)
-    if not isinstance(command, m.Mutation):  # a client's was decoded when it came
+    if not isinstance(command, m.Mutation):  # a client's mutation was already decoded on receipt
         m.decode(command.type_code, body)
     return _ENCODER.encode(Envelope(now_ms, command.type_code, body))
 
 
 def decode_command(data: bytes) -> tuple[int, m.Message]:
-    """Return (now_ms, command) of a log entry; raise `VersionMismatch` when that is not all that it says.
+    """Decode a log entry into (now_ms, command); raise `VersionMismatch` unless all of it is understood.
 
-    Only a newer program can have written such an entry: a leader decodes what it proposes before (`encode_command`, and
-    its port for clients), and every release knows the commands of all before it. So none in an old log may be skipped.
+    Only a newer release can have written such an entry: a leader decodes every command before proposing it, and each
+    release knows the commands of all earlier ones. An entry that does not decode must therefore never be skipped.
     """
     try:
         envelope = _DECODER.decode(data)
         command = m.decode(envelope.type_code, envelope.body)
     except (ProtocolError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise VersionMismatch(f"the log has a command that cannot be read here ({error}); {UPGRADE}") from error
-    refuse_unknown(envelope.body, m.encode(command), f"a {type(command).__name__} in the log")
+        raise VersionMismatch(f"cannot decode a command in the log ({error}); {UPGRADE}") from error
+    refuse_unknown(envelope.body, m.encode(command), f"command {type(command).__name__} in the log")
     if isinstance(command, RaiseLevel) and command.level > LEVEL:
-        raise VersionMismatch(f"the masters have finished an upgrade to level {command.level}; {UPGRADE}")
+        raise VersionMismatch(f"the cluster was upgraded to feature level {command.level}; {UPGRADE}")
     return envelope.now_ms, command
 
 
-UPGRADE: Final = f"upgrade this master, whose program knows levels up to {LEVEL}"
+UPGRADE: Final = f"upgrade this master, which supports feature levels up to {LEVEL}"
 
 
 def refuse_unknown(data: bytes, known: bytes, what: str) -> None:
-    """Raise `VersionMismatch` when `data` says more than `known`: what was understood of it, encoded again."""
-    if data != known and _says_more(msgspec.msgpack.decode(data), msgspec.msgpack.decode(known)):
-        raise VersionMismatch(f"{what} has a field that is not known here; {UPGRADE}")
+    """Raise `VersionMismatch` if `data` has a non-empty field that is missing from `known`, its re-encoded form."""
+    if data != known and _has_extra_fields(msgspec.msgpack.decode(data), msgspec.msgpack.decode(known)):
+        raise VersionMismatch(f"{what} has an unknown field; {UPGRADE}")
 
 
-def _says_more(data: Any, known: Any) -> bool:
+def _has_extra_fields(data: Any, known: Any) -> bool:
     if not isinstance(data, list) or not isinstance(known, list):
         return False
-    return any(data[len(known) :]) or any(_says_more(*pair) for pair in zip(data, known, strict=False))
+    return any(data[len(known) :]) or any(_has_extra_fields(*pair) for pair in zip(data, known, strict=False))

@@ -1,7 +1,7 @@
-"""Handlers of the mutations that change content: put of one file or many, append, setrep, truncate, overwrite, concat.
+"""Command handlers for file content: commit of one or many files, append, setrep, truncate, overwrite and concat.
 
-Each handler checks everything, then changes everything; it raises a DfsError before the first change or not at all. So
-does a put of many files for each of them; one that fails changed nothing, and the others go on.
+Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
+`commit_many` applies this rule per file: a file that fails is left unchanged, and the others are committed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from dfs.master.state.attributes import Attributes, changed, new_file, with_repl
 from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.extents import Packable
 from dfs.master.state.inline import CONTENT_SIZE_MAX, MEMORY_MAX
-from dfs.master.state.namespace import Place, files_below, shown
+from dfs.master.state.level1_errors import stored_text
+from dfs.master.state.namespace import ResolvedPath, files_below, shown
 from dfs.master.state.nodes import Directory, File, stored_size_of
 from dfs.master.state.parts import SIZE_TOTAL_MAX, StateParts
 from dfs.master.state.quotas import Growth
@@ -43,11 +44,11 @@ from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileFailure, NewAttributes, NewChunk, NewExtent, PackedFile
 
 CRC_MAX = 0xFFFFFFFF
-FAILURE_TEXT_MAX = 300  # characters; the reply is kept in the state until the client has it
+FAILURE_TEXT_MAX = 300  # characters; the session table stores the reply until the client acknowledges it
 
 
 class Content(NamedTuple):
-    """New content that was checked: its extents, how many of them use each new chunk, and the lengths of the chunks."""
+    """Validated new content: its extents, the number of extents that use each new chunk, and the chunk lengths."""
 
     extents: list[Packable]
     counts: list[int]
@@ -59,32 +60,32 @@ class Content(NamedTuple):
 
 
 def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
-    """Create or replace a file. What is replaced is released at once: only delete goes to the trash."""
+    """Create or replace a file. Replaced content is released immediately; only `Delete` uses the trash."""
     replication = command.replication or parts.replication
     check_replication(replication)
     mtime_us = modification_us(parts, command.mtime_ms, command.attributes)
-    place = place_of_file(parts, command, command.path, command.version)
-    brought = check_content(parts, command.chunks, command.extents)
-    attributes = attributes_at(place, replication, command.attributes)
-    _require_room_for(parts, place, brought.size * replication)
-    packed = _pack(brought.extents, brought.lengths)
-    file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, brought.size, packed)
+    resolved = resolve_file(parts, command, command.path, command.version)
+    content = check_content(parts, command.chunks, command.extents)
+    attributes = attributes_at(resolved, replication, command.attributes)
+    _require_room_for(parts, resolved, content.size * replication)
+    packed = _pack(content.extents, content.lengths)
+    file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, content.size, packed)
     if len(file.extents) == ID_SIZE:
-        file.size = command.chunks[0].length  # the int object that the chunk map keeps, too: 32 bytes less per file
-    add_chunks(parts, command.chunks, brought, replication)
-    _put(parts, place, file)
-    return stat_reply(place)
+        file.size = command.chunks[0].length  # share the chunk map's int object, which saves 32 bytes per file
+    add_chunks(parts, command.chunks, content, replication)
+    _put(parts, resolved, file)
+    return stat_reply(resolved)
 
 
 def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> m.CommitManyReply:
-    """Create or replace many files that share chunks. What is replaced is released at once, as by `commit_file`."""
+    """Create or replace many files that share chunks. Replaced content is released immediately."""
     if len(command.files) > m.PACKED_FILES_MAX:
-        raise LimitExceeded(f"a call brings {len(command.files)} files, the limit is {m.PACKED_FILES_MAX}; call again")
+        raise LimitExceeded(f"request has {len(command.files)} files, the limit is {m.PACKED_FILES_MAX}; split it")
     replication = command.replication or parts.replication
     check_replication(replication)
     content = check_content(parts, command.chunks, [extent for file in command.files for extent in file.extents])
-    _own_directories(parts, command)
-    # The chunks are in use until the end of the call: a later file may replace an earlier one of the same call.
+    _unshare_parents(parts, command)
+    # Hold a reference to each chunk until the end, because a later file may replace an earlier one of this call.
     for chunk in command.chunks:
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, replication, 1, chunk.content)
     failures = []
@@ -94,36 +95,36 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
         start += len(extents)
         try:
             mtime_us = modification_us(parts, packed.mtime_ms, packed.attributes)
-            place = place_of_file(parts, command, packed.path, packed.version)
+            resolved = resolve_file(parts, command, packed.path, packed.version)
             goal = replication
-            if place.node is not None and _is_stored_anew(parts, command, packed):
-                mtime_us, goal = place.node.mtime_us, place.node.attributes.replication
+            if resolved.node is not None and _is_repack(parts, command, packed):
+                mtime_us, goal = resolved.node.mtime_us, resolved.node.attributes.replication
             size = sum(length for _, _, length in extents)
-            attributes = attributes_at(place, goal, packed.attributes)
-            if not isinstance(command, m.CommitTogether):  # these were looked at together: one may shrink for another
-                _require_room_for(parts, place, size * goal)
+            attributes = attributes_at(resolved, goal, packed.attributes)
+            if not isinstance(command, m.CommitTogether):  # checked as a group: one file may shrink to fit another
+                _require_room_for(parts, resolved, size * goal)
             packed_extents = _pack(extents, content.lengths)
             file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, size, packed_extents)
         except DfsError as error:
-            failures.append(FileFailure(index, error.code, error.message[:FAILURE_TEXT_MAX]))
+            failures.append(FileFailure(index, error.code, stored_text(error.message, parts.level)[:FAILURE_TEXT_MAX]))
             continue
         for handle, _, _ in extents:
             if handle != packing.HOLE:
                 parts.chunks.reference(handle, goal)
-        _put(parts, place, file)
+        _put(parts, resolved, file)
     for chunk in command.chunks:
         parts.chunks.dereference(chunk.handle, replication, parts.clock_ms)
     return m.CommitManyReply(tuple(failures))
 
 
-def _is_stored_anew(parts: StateParts, command: m.CommitMany | m.CommitTogether, file: PackedFile) -> bool:
-    """Whether a file only moves to another chunk (repacking): it keeps what was set since its bytes were read."""
+def _is_repack(parts: StateParts, command: m.CommitMany | m.CommitTogether, file: PackedFile) -> bool:
+    """Whether the file is only being repacked, and so keeps its current mtime and replication factor."""
     is_move = isinstance(command, m.CommitMany) and file.version and file.attributes is None
     return bool(is_move) and parts.level >= LEVEL_ATTRIBUTES
 
 
-def _own_directories(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> None:
-    """Raise `Overloaded` now, before the first file, while a large directory is being copied: all come again then."""
+def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> None:
+    """Unshare all parent directories first, so that `Overloaded` fails the whole call and the client retries it."""
     found: set[str] = set()
     for file in command.files:
         directory = file.path.rpartition("/")[0]
@@ -134,61 +135,62 @@ def _own_directories(parts: StateParts, command: m.CommitMany | m.CommitTogether
         except Overloaded:
             raise
         except DfsError:
-            continue  # told when it is the file's turn
+            continue  # reported later as this file's failure
         found.add(directory)
 
 
-def place_of_file(
+def resolve_file(
     parts: StateParts, command: m.CommitFile | m.CommitMany | m.CommitTogether, path: str, version: int = 0
-) -> Place:
-    """Return where a file may be created, or replaced; only the `version` of it that is given, if one is."""
-    place = parts.namespace.locate(path, parents=command.parents)
-    old = place.node
+) -> ResolvedPath:
+    """Resolve the path of a file to create or replace, checking the overwrite flag or the expected `version`."""
+    resolved = parts.namespace.locate(path, parents=command.parents)
+    old = resolved.node
     if isinstance(old, Directory):
         raise IsADirectory(f"{shown(path)} is a directory")
     if old is not None:
         require_content(path, old)
     if version == m.ABSENT and isinstance(command, m.CommitTogether):
         if old is not None:
-            raise AlreadyExists(f"{shown(path)} exists already")
+            raise AlreadyExists(f"{shown(path)} already exists")
     elif version:
         if old is None or old.version != version:
-            raise Conflict(f"{shown(path)} changed: it has no longer version {version}")
+            raise Conflict(f"{shown(path)} changed: it no longer has version {version}")
     elif old is not None and not command.overwrite:
-        raise AlreadyExists(f"{shown(path)} exists already; replacing it must be asked for (overwrite)")
-    return place
+        raise AlreadyExists(f"{shown(path)} already exists; use overwrite to replace it")
+    return resolved
 
 
-def attributes_at(place: Place, replication: int, new: NewAttributes | None) -> Attributes:
-    """Return the attributes of a file that is made, or of one that is replaced: what is not given stays."""
-    if place.node is None:
+def attributes_at(resolved: ResolvedPath, replication: int, new: NewAttributes | None) -> Attributes:
+    """Return the attributes for a new or replaced file. A replaced file keeps those that `new` does not set."""
+    if resolved.node is None:
         return new_file(replication, new)
-    return changed(with_replication(place.node.attributes, replication), new)
+    return changed(with_replication(resolved.node.attributes, replication), new)
 
 
-def _require_room_for(parts: StateParts, place: Place, stored_size: int) -> None:
-    """Raise as `require_room` does unless a file may stand at a place, in the stead of the one that is there.
+def _require_room_for(parts: StateParts, resolved: ResolvedPath, stored_size: int) -> None:
+    """Check quotas and global limits for a file of `stored_size` bytes that replaces any existing file at the path.
 
-    Call it before `_pack`, which cannot tell offsets beyond 64 bits: holes can be of any size."""
-    replaced_size = 0 if place.node is None else stored_size_of(place.node)
-    parts.require_room(len(place.missing) + (place.node is None), stored_size - replaced_size, place)
+    Call this before `_pack`: holes can be arbitrarily large, and `_pack` cannot encode offsets beyond 64 bits.
+    """
+    replaced_size = 0 if resolved.node is None else stored_size_of(resolved.node)
+    parts.require_room(len(resolved.missing) + (resolved.node is None), stored_size - replaced_size, resolved)
 
 
-def _put(parts: StateParts, place: Place, file: File) -> None:
-    if place.node is None:
-        parts.namespace.create_file(place, file, parts.now_us)
+def _put(parts: StateParts, resolved: ResolvedPath, file: File) -> None:
+    if resolved.node is None:
+        parts.namespace.create_file(resolved, file, parts.now_us)
     else:
-        parts.release(parts.namespace.set_content(place, file))
+        parts.release(parts.namespace.set_content(resolved, file))
 
 
 def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
-    """Add content at the end of a file. Nothing to add changes nothing."""
-    place = parts.namespace.locate(command.path)
-    file = place.node
+    """Append extents to a file. An empty append leaves an existing file unchanged."""
+    resolved = parts.namespace.locate(command.path)
+    file = resolved.node
     if isinstance(file, Directory):
         raise IsADirectory(f"{shown(command.path)} is a directory")
     if file is None and not command.create:
-        raise NotFound(f"{shown(command.path)} does not exist; creating it must be asked for (create)")
+        raise NotFound(f"{shown(command.path)} does not exist; use create to create it")
     if file is not None:
         require_expected(command.path, file, command.inode, 0)
         require_content(command.path, file)
@@ -198,41 +200,43 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     held = 0 if file is None else packing.count(file.extents)
     if held + len(content.extents) > packing.EXTENTS_MAX:
         raise LimitExceeded(
-            f"{shown(command.path)} has {held} extents and would get over {packing.EXTENTS_MAX}; "
-            "put it anew (get, then put) to merge its extents, or append larger pieces"
+            f"{shown(command.path)} has {held} extents and would exceed the limit of {packing.EXTENTS_MAX}; "
+            "merge them with `dfs compact`, or append larger blocks"
         )
-    parts.require_room(int(file is None), size * replication, place)
+    parts.require_room(int(file is None), size * replication, resolved)
     if file is None:
         packed = _pack(content.extents, content.lengths)
         file = File(0, 0, parts.now_us, parts.now_us, attributes, size, packed)
         add_chunks(parts, command.chunks, content, replication)
-        parts.namespace.create_file(place, file, parts.now_us)
+        parts.namespace.create_file(resolved, file, parts.now_us)
     elif content.extents:
         joined = packing.expand(file.extents, file.size) + packing.pack(content.extents, file.size)
         packed = joined if file.size else _pack(content.extents, content.lengths)
         add_chunks(parts, command.chunks, content, replication)
-        # The old list's references stay: they are the new list's, so the detached old content is not released.
-        parts.namespace.set_content(place, File(0, 0, parts.now_us, parts.now_us, attributes, file.size + size, packed))
-    return stat_reply(place)
+        # The new extent list takes over the old list's chunk references, so the old content is not released.
+        parts.namespace.set_content(
+            resolved, File(0, 0, parts.now_us, parts.now_us, attributes, file.size + size, packed)
+        )
+    return stat_reply(resolved)
 
 
 def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplicationReply:
-    """Set the goal of all files below a path, O(extents of the subtree), which is bounded."""
+    """Set the replication factor of all files at or below a path. O(extents), which `check_subtree` bounds."""
     check_replication(command.replication)
-    place, node = existing(parts, command.path)
+    resolved, node = existing(parts, command.path)
     if isinstance(node, Directory) and not command.recursive:
         raise IsADirectory(f"{shown(command.path)} is a directory; setrep -R changes all files below it")
     check_subtree(node, command.path)
-    parts.require_room(0, node.size * command.replication - stored_size_of(node), place, is_inside=True)
+    parts.require_room(0, node.size * command.replication - stored_size_of(node), resolved, is_inside=True)
     for path in parts.quotas.paths_below(command.path):
         inner = parts.namespace.find(path)
         if isinstance(inner, Directory):
             parts.quotas.check_directory(path, inner, 0, inner.size * command.replication - inner.stored_size)
-    parts.sharing.own_below(node)
+    parts.sharing.unshare_subtree(node)
     for file in files_below(node):
         for handle in packing.handles(file.extents):
-            parts.chunks.renew(handle, file.replication, command.replication)
-    parts.namespace.set_replication(place, command.replication)
+            parts.chunks.change_replication(handle, file.replication, command.replication)
+    parts.namespace.set_replication(resolved, command.replication)
     return m.SetReplicationReply(node.file_count if isinstance(node, Directory) else 1)
 
 
@@ -242,27 +246,27 @@ def check_replication(replication: int) -> None:
 
 
 def check_content(parts: StateParts, chunks: Sequence[NewChunk], extents: Sequence[NewExtent]) -> Content:
-    """Return what the call brings; raise unless every chunk is new, sound and used, and every extent lies in one.
+    """Validate a request's content: each chunk must be new, valid and used, and each extent a hole or within a chunk.
 
-    The most a call can bring, 65,536 chunks and extents, takes 70 ms here.
+    The largest possible request, with 65,536 chunks and extents, takes 70 ms.
     """
     for what, count in (("chunks", len(chunks)), ("extents", len(extents))):
         if count > m.COMMIT_CHUNKS_MAX:
-            raise LimitExceeded(f"a call brings {count} {what}, the limit is {m.COMMIT_CHUNKS_MAX}; append the rest")
-    sound: set[tuple[ServerId, ...]] = set()  # combinations of servers that were checked; they are few
+            raise LimitExceeded(f"request has {count} {what}, the limit is {m.COMMIT_CHUNKS_MAX}; append the rest")
+    validated: set[tuple[ServerId, ...]] = set()  # server lists already validated; most chunks repeat a few
     inline: list[NewChunk] = []
     for chunk in chunks:
         _check_chunk(parts, chunk)
         if chunk.content:
             inline.append(chunk)
-        elif chunk.servers not in sound:
+        elif chunk.servers not in validated:
             _check_servers(parts, chunk)
-            sound.add(chunk.servers)
+            validated.add(chunk.servers)
     if inline:
         _check_inline(parts, inline)
     lengths = {chunk.handle: chunk.length for chunk in chunks}
     if len(lengths) != len(chunks):
-        raise InvalidArgument("a chunk handle stands twice in one call")
+        raise InvalidArgument("duplicate chunk handle in request")
     found: list[Packable] = []
     counts = [0] * len(chunks)
     for extent in extents:
@@ -271,14 +275,14 @@ def check_content(parts: StateParts, chunks: Sequence[NewChunk], extents: Sequen
             found.append((packing.HOLE, 0, length))
             continue
         if not 0 <= number < len(chunks):
-            raise InvalidArgument(f"an extent names chunk number {number} of {len(chunks)}")
+            raise InvalidArgument(f"an extent refers to chunk index {number}, but the request has {len(chunks)} chunks")
         chunk = chunks[number]
         if offset < 0 or length < 1 or offset + length > chunk.length:
-            raise InvalidArgument(f"extent [{offset}, +{length}) leaves its chunk of {chunk.length} bytes")
+            raise InvalidArgument(f"extent [{offset}, +{length}) is not within its chunk of {chunk.length} bytes")
         counts[number] += 1
         found.append((chunk.handle, offset, length))
     if 0 in counts:
-        raise InvalidArgument("a chunk of the call is not used by any of its extents")
+        raise InvalidArgument("request contains a chunk that no extent refers to")
     return Content(found, counts, lengths)
 
 
@@ -286,41 +290,42 @@ def _check_chunk(parts: StateParts, chunk: NewChunk) -> None:
     handle = chunk.handle
     if len(handle) != ID_SIZE:
         raise InvalidArgument(f"chunk handle {id_text(handle[: ID_SIZE + 1])} has {len(handle)} bytes, not {ID_SIZE}")
-    is_tail = parts.tails.of_handle(handle) is not None  # its seal comes for sure, and makes it a chunk
+    is_tail = parts.tails.of_handle(handle) is not None  # an open tail enters the chunk map when it is sealed
     if is_tail or handle in parts.chunks or parts.chunks.is_garbage(handle):
         text = id_text(handle)
-        raise ChunkExists(f"chunk {text} is known already; handles are never reused: allocate a new one", handle=text)
+        raise ChunkExists(f"chunk {text} already exists; handles cannot be reused, so allocate a new one", handle=text)
     if allocated_ms(handle) < parts.horizon_ms:
         raise Conflict(
-            f"chunk {id_text(handle)} was allocated longer ago than uncommitted chunks are kept, "
-            f"{parts.orphan_grace_ms / 1000:g} s: its replicas may be gone; store the bytes again, over a faster "
-            "connection or in smaller files"
+            f"chunk {id_text(handle)} was not committed within {parts.orphan_grace_ms / 1000:g} s of its allocation, "
+            "so its replicas may have been deleted; write the data again, over a faster connection or in smaller files"
         )
     if parts.is_given_up(handle):
         raise Conflict(
-            f"chunk {id_text(handle)} was given up: its writer was not heard for minutes (a suspended computer, a "
-            "network that was down), and its replicas may be gone; store the bytes again",
+            f"chunk {id_text(handle)} was abandoned because its writer was unresponsive for minutes (suspended host or "
+            "network outage), so its replicas may have been deleted; write the data again",
             given_up="yes",
         )
     if not 1 <= chunk.length <= CHUNK_LENGTH_MAX:
-        raise InvalidArgument(f"chunk {id_text(handle)} has {chunk.length} bytes; 1 to {CHUNK_LENGTH_MAX} are possible")
+        raise InvalidArgument(f"chunk {id_text(handle)} must have 1 to {CHUNK_LENGTH_MAX} bytes, got {chunk.length}")
     if not 0 <= chunk.crc <= CRC_MAX:
         raise InvalidArgument(f"chunk {id_text(handle)} has the checksum {chunk.crc}, which is not a CRC32C")
 
 
 def _check_inline(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
-    """Raise unless the state can take the bytes of these chunks. Readers check their sum: a master whose
-    memory fails must not answer otherwise than the others."""
+    """Validate inline chunks and check that they fit within the memory limit.
+
+    Readers verify the CRC. Verifying it here would let a master with faulty memory diverge from the others.
+    """
     for chunk in chunks:
         text, size = id_text(chunk.handle), len(chunk.content)
         if size != chunk.length or chunk.servers or size > CONTENT_SIZE_MAX:
             raise InvalidArgument(
-                f"chunk {text} comes with {size} bytes and {len(chunk.servers)} servers; {chunk.length} and none are "
-                f"possible, and at most {CONTENT_SIZE_MAX} bytes"
+                f"inline chunk {text} has {size} bytes and {len(chunk.servers)} servers; expected {chunk.length} bytes "
+                f"(at most {CONTENT_SIZE_MAX}) and no servers"
             )
     if not parts.chunks.inline.has_room(len(chunks), sum(chunk.length for chunk in chunks)):
         raise LimitExceeded(
-            f"the masters keep as many small chunks as they may, {MEMORY_MAX} bytes; store the bytes on chunk servers",
+            f"inline chunks have reached the masters' limit of {MEMORY_MAX} bytes; write the data to chunk servers",
             inline="full",
         )
 
@@ -328,16 +333,16 @@ def _check_inline(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
 def _check_servers(parts: StateParts, chunk: NewChunk) -> None:
     text, servers = id_text(chunk.handle), chunk.servers
     if not 1 <= len(servers) <= m.REPLICATION_MAX:
-        raise InvalidArgument(f"chunk {text} is on {len(servers)} servers; 1 to {m.REPLICATION_MAX} are possible")
+        raise InvalidArgument(f"chunk {text} must be on 1 to {m.REPLICATION_MAX} servers, got {len(servers)}")
     if len(set(servers)) != len(servers):
-        raise InvalidArgument(f"chunk {text} is said to be twice on one server")
+        raise InvalidArgument(f"chunk {text} lists the same server twice")
     for server_id in servers:
         if server_id not in parts.servers:
             raise InvalidArgument(f"chunk {text} is on server {id_text(server_id)[:64]}, which is not registered")
 
 
 def _pack(extents: Sequence[Packable], lengths: dict[ChunkHandle, int]) -> bytes:
-    """Return the list of a file with these extents of new chunks, in its shortest form."""
+    """Pack extents of new chunks into an extent list, using the single-chunk form where possible."""
     if len(extents) == 1:
         handle, _, length = extents[0]
         if length == lengths.get(handle):
@@ -352,82 +357,85 @@ def add_chunks(parts: StateParts, chunks: Sequence[NewChunk], content: Content, 
 
 
 def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
-    """Cut a file short, or make it longer by a hole. What is cut off is released at once, as by an overwriting put."""
-    place, file = _existing_file(parts, command.path)
+    """Shorten a file, or extend it with a hole. Truncated content is released immediately."""
+    resolved, file = _existing_file(parts, command.path)
     _require_version(command, file)
     if command.size > file.size and parts.level >= LEVEL_HOLES:
-        return _lengthened(parts, command, place, file)
+        return _extend_with_hole(parts, command, resolved, file)
     if not 0 <= command.size <= file.size:
         raise InvalidArgument(
-            f"{shown(command.path)} has {file.size} bytes and cannot be cut to {command.size}: files have no holes; "
-            "append to make it longer"
+            f"cannot truncate {shown(command.path)} from {file.size} to {command.size} bytes: the size must not be "
+            "negative, and extending a file requires feature level 2"
         )
     if command.size < file.size:
-        cut = packing.cut(file.extents, file.size, command.size, file.size)
-        rest = b"" if cut.before is None else packing.pack([cut.before], _end(cut))
-        _replace(parts, place, cut, rest, command.size, (parts.now_us, parts.now_us))
-    return stat_reply(place)
+        split = packing.split(file.extents, file.size, command.size, file.size)
+        rest = b"" if split.before is None else packing.pack([split.before], _end(split))
+        _replace(parts, resolved, split, rest, command.size, (parts.now_us, parts.now_us))
+    return stat_reply(resolved)
 
 
 def _require_version(command: m.Truncate | m.WriteRange, file: File) -> None:
     if command.version not in (0, file.version):
-        raise Conflict(
-            f"{shown(command.path)} changed: it has version {file.version}, {command.version} was expected; look again"
-        )
+        raise Conflict(f"{shown(command.path)} changed: expected version {command.version}, found {file.version}")
 
 
-def _lengthened(parts: StateParts, command: m.Truncate, place: Place, file: File) -> m.StatReply:
+def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: ResolvedPath, file: File) -> m.StatReply:
     if packing.count(file.extents) >= packing.EXTENTS_MAX:
         raise _too_many(command.path, packing.EXTENTS_MAX + 1)
     gap = command.size - file.size
-    parts.require_room(0, gap * file.replication, place)
+    parts.require_room(0, gap * file.replication, resolved)
     records = packing.expand(file.extents, file.size) + packing.pack([(packing.HOLE, 0, gap)], file.size)
-    # The old list's references stay: they are the new list's, so the detached old content is not released.
+    # The new extent list takes over the old list's chunk references, so the old content is not released.
     content = File(0, 0, parts.now_us, parts.now_us, file.attributes, command.size, records)
-    parts.namespace.set_content(place, content)
-    return stat_reply(place)
+    parts.namespace.set_content(resolved, content)
+    return stat_reply(resolved)
 
 
 def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
-    """Replace a range by new extents, O(log extents of the file + extents replaced + bytes of the list)."""
-    place, file = _existing_file(parts, command.path)
+    """Overwrite a byte range with new extents. O(log extents + replaced extents), plus one copy of the list."""
+    resolved, file = _existing_file(parts, command.path)
     _require_version(command, file)
     gap = max(0, command.offset - file.size) if parts.level >= LEVEL_HOLES else 0
     if not 0 <= command.offset <= file.size + gap:
         raise InvalidArgument(
-            f"{shown(command.path)} has {file.size} bytes; bytes at {command.offset} would leave a gap, and files have "
-            "no holes: write from an offset up to its size"
+            f"cannot write to {shown(command.path)} ({file.size} bytes) at offset {command.offset}: the offset must "
+            "not be negative, and writing past the end requires feature level 2"
         )
     content = check_content(parts, command.chunks, command.extents)
     length = content.size
     stop = min(command.offset + length, file.size)
     size = max(command.offset + length, file.size)
     if command.is_same_content and (not command.version or size > file.size):
-        raise InvalidArgument("extents can only be merged within a file, of a version that is given")
+        raise InvalidArgument("merging extents requires an expected version and a range within the file")
     if not content.extents:
-        return stat_reply(place)
-    cut = packing.cut(file.extents, file.size, command.offset - gap, stop)
+        return stat_reply(resolved)
+    split = packing.split(file.extents, file.size, command.offset - gap, stop)
     holes = [(packing.HOLE, 0, gap)] if gap else []
-    middle = [*([cut.before] if cut.before else []), *holes, *content.extents, *([cut.after] if cut.after else [])]
-    count = (len(cut.head) + len(cut.tail)) // packing.RECORD.size + len(middle)
+    middle = [
+        *([split.before] if split.before else []),
+        *holes,
+        *content.extents,
+        *([split.after] if split.after else []),
+    ]
+    count = (len(split.head) + len(split.tail)) // packing.RECORD.size + len(middle)
     if count > packing.EXTENTS_MAX:
         raise _too_many(command.path, count)
-    parts.require_room(0, (size - file.size) * file.replication, place)
+    parts.require_room(0, (size - file.size) * file.replication, resolved)
     add_chunks(parts, command.chunks, content, file.replication)
     times = (file.mtime_us, file.ctime_us) if command.is_same_content else (parts.now_us, parts.now_us)
-    _replace(parts, place, cut, packing.pack(middle, _end(cut)) + cut.tail, size, times)
-    return stat_reply(place)
+    _replace(parts, resolved, split, packing.pack(middle, _end(split)) + split.tail, size, times)
+    return stat_reply(resolved)
 
 
 def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
-    """Join files, O(their extents), which are bounded. The sources do not go to the trash: nothing of them is lost."""
-    place, file = _existing_file(parts, command.target)
+    """Append the sources' extents to the target. Removed sources bypass the trash, because no data is lost."""
+    resolved, file = _existing_file(parts, command.target)
     sources = _concat_sources(parts, command)
     held = packing.count(file.extents) + sum(packing.count(source.extents) for _, source in sources)
     if held > packing.EXTENTS_MAX:
         raise _too_many(command.target, held)
     added = sum(source.size for _, source in sources)
-    growth = [Growth(place, 0, added * file.replication)]
+    growth = [Growth(resolved, 0, added * file.replication)]
     if not command.keep_sources:
         growth += [Growth(found, -1, -stored_size_of(source)) for found, source in sources]
     parts.quotas.check(growth)
@@ -439,54 +447,54 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
         for handle in packing.handles(source.extents):
             parts.chunks.reference(handle, file.replication)
     if added:
-        content = File(0, 0, parts.now_us, parts.now_us, file.attributes, size, _tidy(parts, b"".join(packed)))
-        parts.namespace.set_content(place, content)  # its old references are among the new list's
+        content = File(0, 0, parts.now_us, parts.now_us, file.attributes, size, _shortest_form(parts, b"".join(packed)))
+        parts.namespace.set_content(resolved, content)  # the new extent list takes over the old references
     if not command.keep_sources:
         for found, _ in sources:
             parts.release(parts.namespace.unlink(found, parts.now_us))
-    return stat_reply(place)
+    return stat_reply(resolved)
 
 
-def _concat_sources(parts: StateParts, command: m.Concat) -> list[tuple[Place, File]]:
+def _concat_sources(parts: StateParts, command: m.Concat) -> list[tuple[ResolvedPath, File]]:
     if not 1 <= len(command.sources) <= m.CONCAT_SOURCES_MAX:
-        raise InvalidArgument(
-            f"{len(command.sources)} files are to be joined; 1 to {m.CONCAT_SOURCES_MAX} go in one call"
-        )
+        raise InvalidArgument(f"concat takes 1 to {m.CONCAT_SOURCES_MAX} source files, got {len(command.sources)}")
     if len(set(command.sources)) != len(command.sources) or command.target in command.sources:
-        raise InvalidArgument("a file is named twice; each can be joined once, and not to itself (cp makes a copy)")
+        raise InvalidArgument("concat sources must differ from each other and from the target; use cp to repeat a file")
     return [_existing_file(parts, path) for path in command.sources]
 
 
-def _existing_file(parts: StateParts, path: str) -> tuple[Place, File]:
-    place, node = existing(parts, path)
+def _existing_file(parts: StateParts, path: str) -> tuple[ResolvedPath, File]:
+    resolved, node = existing(parts, path)
     if isinstance(node, Directory):
         raise IsADirectory(f"{shown(path)} is a directory; only files have content")
     require_content(path, node)
-    return place, node
+    return resolved, node
 
 
-def _end(cut: packing.Cut) -> int:
-    """Return the file offset where the untouched head of a list ends."""
-    return packing.end(cut.head) if cut.head else 0
+def _end(split: packing.Split) -> int:
+    """Return the file offset at which `split.head` ends."""
+    return packing.end(split.head) if split.head else 0
 
 
-def _replace(parts: StateParts, place: Place, cut: packing.Cut, rest: bytes, size: int, times: tuple[int, int]) -> None:
-    """Give a file the list `cut.head` + `rest`; count what is left of cut extents anew, and release the whole ones."""
-    file = place.node
+def _replace(
+    parts: StateParts, resolved: ResolvedPath, split: packing.Split, rest: bytes, size: int, times: tuple[int, int]
+) -> None:
+    """Set the extent list to `cut.head + rest`, reference the partly kept extents and release the removed ones."""
+    file = resolved.node
     assert isinstance(file, File), "only a file has content"
-    for left in (cut.before, cut.after):
+    for left in (split.before, split.after):
         if left is not None and left.handle != packing.HOLE:
             parts.chunks.reference(left.handle, file.replication)
-    content = File(0, 0, *times, file.attributes, size, _tidy(parts, cut.head + rest))
-    old = parts.namespace.set_content(place, content)
-    if cut.removed:
-        old.extents = packing.pack(cut.removed)
+    content = File(0, 0, *times, file.attributes, size, _shortest_form(parts, split.head + rest))
+    old = parts.namespace.set_content(resolved, content)
+    if split.removed:
+        old.extents = packing.pack(split.removed)
         old.size = packing.end(old.extents)
         parts.release(old)
 
 
-def _tidy(parts: StateParts, records: bytes) -> bytes:
-    """Return a list in its shortest form: one extent that is a whole chunk is the chunk's handle alone."""
+def _shortest_form(parts: StateParts, records: bytes) -> bytes:
+    """Return `records`, or just the chunk handle if they are a single extent that covers a whole chunk."""
     if len(records) == packing.RECORD.size:
         handle, offset, end = packing.RECORD.unpack(records)
         chunk = parts.chunks.view(ChunkHandle(handle))
@@ -497,5 +505,5 @@ def _tidy(parts: StateParts, records: bytes) -> bytes:
 
 def _too_many(path: str, count: int) -> LimitExceeded:
     return LimitExceeded(
-        f"{shown(path)} would get {count} extents, the limit is {packing.EXTENTS_MAX}; merge them first: `dfs compact`"
+        f"{shown(path)} would have {count} extents, the limit is {packing.EXTENTS_MAX}; merge them with `dfs compact`"
     )

@@ -1,6 +1,6 @@
-"""Tell whole directories of a tree in pages, each in columns: what a sync compares, as cheaply as can be.
+"""Paged listing of whole directories in a compact columnar form, with only the fields that `dfs sync` compares.
 
-The order is depth first, names in code point order, a directory before those in it.
+The order is depth-first, with names in code point order and each directory before its subdirectories.
 """
 
 from __future__ import annotations
@@ -13,16 +13,15 @@ from dfs.master.state.file_walk import walk_after
 from dfs.master.state.nodes import Directory, node_below
 from dfs.net.parts import ListedDirectory
 
-PAGE_SIZE: Final = 256 * 1024  # bytes of names and numbers: about 10,000 files, which take the master some 3 ms
-ENTRY_SIZE: Final = 16  # bytes of the numbers of an entry, about
-ENTRIES_MAX: Final = 10_000  # of a directory that is told in columns; with the longest names they fit into a frame
-IS_DIRECTORY: Final = -1  # in the place of a size
-IS_SPECIAL: Final = -2
+PAGE_SIZE: Final = 256 * 1024  # bytes: about 10,000 files, which take the master about 3 ms
+ENTRY_SIZE: Final = 16  # estimated bytes for the numeric columns of one entry
+ENTRIES_MAX: Final = 10_000  # a larger directory is only flagged `is_long`; this many maximal names fit in a frame
+IS_DIRECTORY: Final = -1  # marker in the size column
+IS_SPECIAL: Final = -2  # marker in the size column for a symbolic link, FIFO, socket or device
 
 
 def directories_page(root: Directory, start: str) -> tuple[tuple[ListedDirectory, ...], str]:
-    """Return the directories from the relative path `start` on ("": all), and where the next page starts, "" at the
-    end."""
+    """Return a page of directories from the relative path `start` ("": the top), and the next `start` ("": done)."""
     found: list[ListedDirectory] = []
     room = PAGE_SIZE
     for path, directory in _directories_from(root, start):
@@ -61,9 +60,9 @@ def _listed(path: str, directory: Directory) -> ListedDirectory:
 
 
 def _directories_from(root: Directory, start: str) -> Iterator[tuple[str, Directory]]:
-    """Yield (relative path, directory) of `root` and all below it from the place `start` on.
+    """Yield (relative path, directory) for `root` and its descendants, from the relative path `start` on.
 
-    Nothing may change meanwhile.
+    The tree must not change during iteration.
     """
     first = node_below(root, start.split("/")) if start else root
     if isinstance(first, Directory):

@@ -1,10 +1,13 @@
-"""The packed extent list of a file: immutable bytes that files share when they share content.
+"""The packed extent list of a file: an immutable bytes object, shared by files with the same content.
 
-Either nothing (an empty file), or one chunk handle (one extent that is a whole chunk, by far the most common: the bytes
-object is then the chunk map's own key and costs nothing), or `RECORD`s in file order. A record keeps the *end* of its
-extent in the file, so that the offset of any extent is found without adding up those before it.
+A list has one of three forms:
 
-A record may be a hole: it has the handle HOLE, no chunk and no offset, and is read as zeros.
+- Empty, for an empty file.
+- A single chunk handle, for a file that is exactly one chunk. This is by far the most common form, and it takes no
+  extra memory because the object is the chunk map's own key.
+- `RECORD`s in file order. Each stores the file offset at which its extent *ends*, so no lookup has to sum lengths.
+
+A record with the handle `HOLE` has no chunk and reads as zeros.
 """
 
 from __future__ import annotations
@@ -17,21 +20,21 @@ from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.master.state.views import Extent
 
 EMPTY = b""
-EXTENTS_MAX = 262_144  # extents of one file (7 MiB packed; 16 TiB of 64 MiB chunks)
-HOLE = ChunkHandle(bytes(ID_SIZE))  # no chunk is drawn with it
-RECORD = struct.Struct("<16sIQ")  # handle, offset in the chunk, end in the file
-Packable: TypeAlias = tuple[ChunkHandle, int, int]  # handle, offset in the chunk, length: an `Extent`, or as good
+EXTENTS_MAX = 262_144  # per file: 7 MiB when packed, or 16 TiB of data in 64 MiB chunks
+HOLE = ChunkHandle(bytes(ID_SIZE))  # never allocated to a chunk
+RECORD = struct.Struct("<16sIQ")  # handle, offset in the chunk, end offset in the file
+Packable: TypeAlias = tuple[ChunkHandle, int, int]  # handle, offset in the chunk, length; an `Extent` qualifies
 _END = struct.Struct("<Q")
 
 
 def pack(extents: Sequence[Packable], start: int = 0) -> bytes:
     """Return the records of extents that begin at file offset `start`."""
     records = bytearray(RECORD.size * len(extents))
-    place = 0
+    position = 0
     for handle, offset, length in extents:
         start += length
-        RECORD.pack_into(records, place, handle, offset, start)
-        place += RECORD.size
+        RECORD.pack_into(records, position, handle, offset, start)
+        position += RECORD.size
     return bytes(records)
 
 
@@ -40,17 +43,17 @@ def count(packed: bytes) -> int:
 
 
 def expand(packed: bytes, size: int) -> bytes:
-    """Return records also for a list of one whole chunk; `size` is the file's."""
+    """Convert the single-chunk form to records, given the file's `size`. Other forms are returned unchanged."""
     return RECORD.pack(packed, 0, size) if len(packed) == ID_SIZE else packed
 
 
 def end(packed: bytes) -> int:
-    """Return the file offset where a list of at least one record ends."""
+    """Return the file offset at which a non-empty list of records ends."""
     return int(_END.unpack_from(packed, len(packed) - _END.size)[0])
 
 
 def handles(packed: bytes) -> Iterator[ChunkHandle]:
-    """Yield the chunk of each extent that has one, in file order."""
+    """Yield the chunk handle of each extent in file order, skipping holes."""
     if len(packed) == ID_SIZE:
         yield ChunkHandle(packed)
     else:
@@ -60,7 +63,7 @@ def handles(packed: bytes) -> Iterator[ChunkHandle]:
 
 
 def window(packed: bytes, size: int, first: int, limit: int) -> tuple[int, tuple[Extent, ...]]:
-    """Return at most `limit` extents from number `first` on, and the file offset of the first; `size` is the file's."""
+    """Return the file offset of extent `first` and up to `limit` extents from there. `size` is the file size."""
     packed = expand(packed, size)
     total = len(packed) // RECORD.size
     first = min(first, total)
@@ -74,29 +77,30 @@ def window(packed: bytes, size: int, first: int, limit: int) -> tuple[int, tuple
     return offset, tuple(found)
 
 
-def cut_last(packed: bytes, limit: int) -> tuple[bytes, bytes]:
-    """Split the last `limit` extents off: return (those before, those)."""
+def split_last(packed: bytes, limit: int) -> tuple[bytes, bytes]:
+    """Split off the last `limit` extents; return (remaining extents, last extents)."""
     if count(packed) <= limit:
         return EMPTY, packed
     keep = len(packed) - limit * RECORD.size
     return packed[:keep], packed[keep:]
 
 
-class Cut(NamedTuple):
-    """A list of records taken apart at a range of the file that is to be replaced.
+class Split(NamedTuple):
+    """An extent list split around a byte range that is to be replaced.
 
-    `before` and `after` are what is left of the extents at its edges, None when an extent begins or ends there.
+    `before` and `after` are the surviving parts of the extents that straddle the start and the end of the range. Each
+    is None if that edge falls on an extent boundary.
     """
 
     head: bytes  # records of the extents that end at or before the range
     before: Extent | None
-    removed: tuple[Extent, ...]  # whole extents that the range touches, those at its edges included
+    removed: tuple[Extent, ...]  # all extents that overlap the range, in full
     after: Extent | None
-    tail: bytes  # records of the extents that begin at or after its end; their file offsets are the old ones
+    tail: bytes  # records of the extents that start at or after the end of the range, with unchanged file offsets
 
 
 def index_at(packed: bytes, offset: int) -> int:
-    """Return the number of the first record whose extent ends after a file offset, by bisection."""
+    """Return the index of the first record that ends after file offset `offset`, by binary search."""
     low, high = 0, len(packed) // RECORD.size
     while low < high:
         middle = (low + high) // 2
@@ -107,13 +111,13 @@ def index_at(packed: bytes, offset: int) -> int:
     return low
 
 
-def cut(packed: bytes, size: int, start: int, stop: int) -> Cut:
-    """Take out file bytes [`start`, `stop`) of a file of `size` bytes, 0 <= start <= stop <= size."""
+def split(packed: bytes, size: int, start: int, stop: int) -> Split:
+    """Split the extent list of a `size`-byte file around [`start`, `stop`), where 0 <= start <= stop <= size."""
     packed = expand(packed, size)
     first = index_at(packed, start)
     last = index_at(packed, stop - 1) + 1 if stop > start else first
     if start == stop < size and start > (end(packed[: first * RECORD.size]) if first else 0):
-        last += 1  # nothing goes, but the extent around this place is split
+        last += 1  # an empty range removes no bytes but still splits the extent that contains it
     begin, removed = window(packed, size, first, last - first) if last > first else (start, ())
     before = after = None
     if removed and begin < start:
@@ -123,11 +127,11 @@ def cut(packed: bytes, size: int, start: int, stop: int) -> Cut:
         kept, edge = finish - stop, removed[-1]
         offset = 0 if edge.handle == HOLE else edge.chunk_offset + edge.length - kept
         after = Extent(edge.handle, offset, kept)
-    return Cut(packed[: first * RECORD.size], before, removed, after, packed[last * RECORD.size :])
+    return Split(packed[: first * RECORD.size], before, removed, after, packed[last * RECORD.size :])
 
 
 def shifted(packed: bytes, size: int, start: int) -> bytes:
-    """Return the records of a whole file of `size` bytes, to stand at file offset `start` of another one."""
+    """Return the records of a `size`-byte file, shifted to begin at offset `start` of another file."""
     records = bytearray()
     for handle, offset, stop in RECORD.iter_unpack(expand(packed, size)):
         records += RECORD.pack(handle, offset, start + stop)

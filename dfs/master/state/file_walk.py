@@ -1,8 +1,8 @@
-"""Walk a directory with all below it in pages, each from where the one before ended, whatever changed in between.
+"""A paged, recursive directory walk that tolerates changes between pages.
 
-The order is depth first, names in code point order, a directory before its entries. The place where a page ends is the
-path of the last entry that was told. When that is gone, the walk goes on with what would come after it: what stays is
-seen exactly once, and a page costs what it returns, also in a directory of millions.
+The order is depth-first, with names in code point order and each directory before its entries. The cursor is the path
+of the last entry returned. If that entry has been removed, the walk resumes with its successor, so an entry that exists
+throughout is returned exactly once. A page costs O(page size), even in a directory with millions of entries.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from dfs.master.state import extents
 from dfs.master.state.nodes import Directory, File, Node, node_below
 from dfs.master.state.views import Extent
 
-PATHS_SIZE_MAX = 1024 * 1024  # characters of all paths in a page: a reply must fit into a frame
-_PEEK, _PEEK_MAX = 16, 256  # entries that are taken from a directory at once
+PATHS_SIZE_MAX = 1024 * 1024  # total characters of the paths in a page, so that the reply fits in a frame
+_PEEK, _PEEK_MAX = 16, 256  # initial and maximum number of entries fetched from a directory per batch
 FoundT = TypeVar("FoundT", bound=Node)
 
 
 class FoundFile(NamedTuple):
-    """A file of the walk, or the part of it that begins with extent number `first_extent`."""
+    """A file in a page, with its extents from index `first_extent` on."""
 
-    path: str  # below the root of the walk; "" when that is the file itself
+    path: str  # relative to the root of the walk; "" if the root is this file
     file: File
     extent_count: int  # of the whole file
     first_extent: int
@@ -32,7 +32,7 @@ class FoundFile(NamedTuple):
 
 @dataclass(slots=True)
 class WalkPage:
-    """A page of the walk. `after` and `extents_told` tell the next one where to begin."""
+    """A page of the walk. `after` and `extents_told` are the cursor for the next page."""
 
     files: list[FoundFile] = field(default_factory=list)
     directory_count: int = 0
@@ -42,15 +42,15 @@ class WalkPage:
 
 
 def walk_page(root: Node, after: str, extents_told: int, limit: int) -> WalkPage:
-    """Return the page behind the place `after` with at most `limit` entries and extents (at least one of each).
+    """Return the page that follows the path `after`, with up to `limit` entries and extents but at least one of each.
 
-    `extents_told` above 0: the file `after` itself goes on with that extent.
+    If `extents_told` is positive, the page starts by continuing the file `after` from that extent index.
     """
     page = WalkPage(after=after)
     room, paths_room = limit, PATHS_SIZE_MAX
 
-    def tell(path: str, node: Node, first_extent: int = 0) -> None:
-        """Add an entry; of a file as many extents as fit, and there is more when these are not all."""
+    def add_entry(path: str, node: Node, first_extent: int = 0) -> None:
+        """Add an entry with as many extents as fit, and set `has_more` if some do not."""
         nonlocal room, paths_room
         page.after, page.extents_told = path, 0
         room -= 1
@@ -67,24 +67,24 @@ def walk_page(root: Node, after: str, extents_told: int, limit: int) -> WalkPage
             page.extents_told, page.has_more = first_extent + len(found), True
 
     if isinstance(root, File):
-        tell("", root, extents_told)
+        add_entry("", root, extents_told)
         return page
     unfinished = node_below(root, after.split("/"))
     if isinstance(unfinished, File) and 0 < extents_told < extents.count(unfinished.extents):
-        tell(after, unfinished, extents_told)
+        add_entry(after, unfinished, extents_told)
     entries = entries_after(root, after)
     while not page.has_more and (entry := next(entries, None)) is not None:
         if room <= 0 or paths_room <= 0:
             page.has_more = True
         else:
-            tell(*entry)
+            add_entry(*entry)
     return page
 
 
 def entries_after(root: Directory, after: str) -> Iterator[tuple[str, Node]]:
-    """Yield (relative path, node) of all below `root` that comes after the relative path `after` ("": all).
+    """Yield (relative path, node) for each descendant of `root` that follows the path `after` ("": all of them).
 
-    Nothing may change meanwhile.
+    The tree must not change during iteration.
     """
     return walk_after(root, after, _entries_in)
 
@@ -92,17 +92,17 @@ def entries_after(root: Directory, after: str) -> Iterator[tuple[str, Node]]:
 def walk_after(
     root: Directory, after: str, entries_in: Callable[[Directory, str], Iterator[tuple[str, FoundT]]]
 ) -> Iterator[tuple[str, FoundT]]:
-    """Do the same with what `entries_in` yields of a directory, behind a name in it."""
-    levels: list[tuple[str, Iterator[tuple[str, FoundT]]]] = []  # what is left to tell, the deepest directory last
+    """Like `entries_after`, but visit only what `entries_in(directory, after_name)` yields for each directory."""
+    levels: list[tuple[str, Iterator[tuple[str, FoundT]]]] = []  # stack of the remaining entries at each depth
     directory, prefix = root, ""
     for name in after.split("/") if after else ():
         levels.append((prefix, entries_in(directory, name)))
         child = directory.entries.get(name)
         if not isinstance(child, Directory):
-            break  # the place is gone, or a file: what comes behind the name is next
+            break  # the cursor is a file or was removed: resume with its successor
         directory, prefix = child, f"{prefix}{name}/"
     else:
-        levels.append((prefix, entries_in(directory, "")))  # inside the directory that was told last
+        levels.append((prefix, entries_in(directory, "")))  # the cursor is a directory: resume with its entries
     while levels:
         prefix, entries = levels[-1]
         entry = next(entries, None)

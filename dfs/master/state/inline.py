@@ -1,6 +1,6 @@
-"""Inline chunks: small ones whose bytes are in the replicated state for a while, instead of on chunk servers.
+"""Inline chunks: small chunks whose data is temporarily stored in the replicated state instead of on chunk servers.
 
-The chunk map knows them as it knows all others, so whatever files do with extents needs to know nothing of this.
+They have ordinary entries in the chunk map, so the code that handles extents needs no special case for them.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from typing import Final
 
 from dfs.ids import ChunkHandle, ServerId
 
-INLINE: Final = ServerId(b"")  # stands among the servers of an inline chunk, before all others: the state has its bytes
-CONTENT_SIZE_MAX: Final = 64 * 1024  # bytes of one; masters offer their clients less (dfs.master.inline)
-MEMORY_MAX: Final = 64 * 1024 * 1024  # bytes that inline chunks may take on each master; more are stored on servers
-OVERHEAD: Final = 256  # bytes of memory that one takes beside its content, in the middle (bench/state_scale.py)
+INLINE: Final = ServerId(b"")  # pseudo server ID that marks a replica set as inline; sorts before all real IDs
+CONTENT_SIZE_MAX: Final = 64 * 1024  # bytes per chunk; the limit advertised to clients is lower (dfs.master.inline)
+MEMORY_MAX: Final = 64 * 1024 * 1024  # bytes for all inline chunks on each master; further data goes to chunk servers
+OVERHEAD: Final = 256  # average bytes of memory per chunk in addition to its data (bench/state_scale.py)
 
 
 class InlineTable:
-    """The bytes of inline chunks, oldest first. The chunk map owns it, and says which are in it."""
+    """The data of inline chunks, oldest first. Only the chunk map modifies it."""
 
     def __init__(self) -> None:
         self._contents: dict[ChunkHandle, bytes] = {}
-        self.size = 0  # bytes of all contents
+        self.size = 0  # total bytes of data
 
     def __len__(self) -> int:
         return len(self._contents)
@@ -31,19 +31,19 @@ class InlineTable:
 
     @property
     def memory_size(self) -> int:
-        """About how many bytes of memory it takes: the same on all masters."""
+        """Estimated memory use in bytes. The estimate is identical on all masters."""
         return self.size + OVERHEAD * len(self._contents)
 
     def has_room(self, count: int, size: int) -> bool:
-        """Whether so many more chunks, with so many bytes together, may come."""
+        """Whether `count` more chunks totalling `size` bytes fit within the memory limit."""
         return self.memory_size + size + OVERHEAD * count <= MEMORY_MAX
 
     def get(self, handle: ChunkHandle) -> bytes:
-        """Return the bytes of a chunk, b"" when they are not here."""
+        """Return a chunk's data, or b"" if the chunk is not inline."""
         return self._contents.get(handle, b"")
 
     def items(self) -> Iterator[tuple[ChunkHandle, bytes]]:
-        """Yield all, oldest first; nothing may be applied meanwhile."""
+        """Yield (handle, data), oldest first. No command may be applied during iteration."""
         yield from self._contents.items()
 
     def put(self, handle: ChunkHandle, content: bytes) -> None:
@@ -53,7 +53,7 @@ class InlineTable:
     def drop(self, handle: ChunkHandle) -> None:
         self.size -= len(self._contents.pop(handle))
 
-    def take_apart(self, step: int) -> Iterator[None]:
+    def free_in_steps(self, step: int) -> Iterator[None]:
         """Empty the table, `step` chunks at a time."""
         while self._contents:
             for _ in range(min(step, len(self._contents))):
@@ -62,10 +62,10 @@ class InlineTable:
 
 
 def on_servers(servers: tuple[ServerId, ...]) -> tuple[ServerId, ...]:
-    """Return the chunk servers among the servers of a replica set."""
+    """Return the server IDs of a replica set without the `INLINE` marker."""
     return servers[1:] if is_inline(servers) else servers
 
 
 def is_inline(servers: tuple[ServerId, ...]) -> bool:
-    """Whether the chunks of a replica set have their bytes in the state."""
+    """Whether the server IDs of a replica set start with the `INLINE` marker."""
     return bool(servers) and servers[0] == INLINE

@@ -1,12 +1,12 @@
-"""Locks on files, and who holds them: the part of the replicated state that keeps programs of all machines apart.
+"""The cluster-wide table of advisory file locks.
 
-Locks are of inodes, so they stay with a file that is renamed, and cost nothing where there are none. A *holder* is a
-client that renews itself (a mounted folder, a program with the library); its locks go when it was silent for too long.
-An *owner* is a number of the holder's own: a process, or an open file. The two kinds of locks, of the whole file
-(`flock`) and of ranges of bytes (`fcntl`), do not see each other, as on a local disk of Linux.
+Locks are keyed by inode, so they follow a renamed file, and unlocked files cost nothing. A *holder* is a client (a
+mount or a library user) with a lease; its locks are released when the lease expires. An *owner* is a number that the
+holder assigns to a process or an open file. As on a local Linux file system, whole-file locks (`flock`) and byte-range
+locks (`fcntl`) do not conflict with each other.
 
-Silence is counted in time that the masters have served: each `ExpireLocks` says how much of it a leader has measured.
-So nobody loses or keeps a lock because the masters were away, or their clock was set.
+Leases age only while a leader is serving: each `ExpireLocks` command carries the time that the leader measured. Neither
+an outage of the masters nor a change of their clocks can therefore expire or extend a lease.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ import msgspec
 from dfs.errors import Conflict, LimitExceeded
 from dfs.ids import id_text
 
-LOCKS_MAX: Final = 100_000  # in the cluster; about 250 bytes each
-LOCKS_OF_FILE_MAX: Final = 5_000  # each command on a file looks at all of its locks: about a millisecond
+LOCKS_MAX: Final = 100_000  # per cluster; about 250 bytes each
+LOCKS_OF_FILE_MAX: Final = 5_000  # each lock command scans all locks of the file, which then takes about 1 ms
 HOLDERS_MAX: Final = 100_000
 
 
-class Place(NamedTuple):
-    """What a lock is on: a file, and by which of the two kinds."""
+class LockKey(NamedTuple):
+    """The key of a lock list: an inode and a lock type, `flock` or `fcntl`."""
 
     inode: int
     is_flock: bool
 
 
 class Lock(NamedTuple):
-    """Bytes [start, end) of a file are locked. `pid`: for people who look for the program."""
+    """A lock on bytes [start, end) of a file. `pid` is informational: it helps users find the locking process."""
 
     start: int
     end: int
@@ -51,20 +51,20 @@ class Lock(NamedTuple):
 
 
 class Holder(msgspec.Struct, gc=False):
-    """A client with locks. `heard_ms`: on the clock of the table."""
+    """A client that holds locks. `renewed_ms` is its last lease renewal, by the table's lease clock."""
 
-    heard_ms: int
-    places: set[Place] = msgspec.field(default_factory=set)
+    renewed_ms: int
+    keys: set[LockKey] = msgspec.field(default_factory=set)
 
 
 class LockTable:
-    """All locks, by what they are on."""
+    """All locks and the leases of their holders."""
 
     def __init__(self) -> None:
-        self._places: dict[Place, list[Lock]] = {}  # each in order, never empty
-        self._holders: OrderedDict[bytes, Holder] = OrderedDict()  # silent longest first
+        self._locks: dict[LockKey, list[Lock]] = {}  # each list is sorted and non-empty
+        self._holders: OrderedDict[bytes, Holder] = OrderedDict()  # least recently renewed first
         self._count = 0
-        self._served_ms = 0  # the clock of the table
+        self._served_ms = 0  # the lease clock
 
     def __len__(self) -> int:
         return self._count
@@ -75,69 +75,69 @@ class LockTable:
 
     # --- holders
 
-    def hear(self, holder: bytes, *, is_new: bool) -> None:
-        """Note a sign of life; raise `Conflict` for a holder that is not known and not new: its locks are lost."""
+    def renew_lease(self, holder: bytes, *, is_new: bool) -> None:
+        """Renew a holder's lease, or start one if `is_new`. Raise `Conflict` if the lease has expired."""
         known = self._holders.get(holder)
         if known is not None:
-            known.heard_ms = self._served_ms
+            known.renewed_ms = self._served_ms
             self._holders.move_to_end(holder)
             return
         if not is_new:
             raise Conflict(
-                f"the locks of {id_text(holder)} are lost: the masters did not hear from it for too long, and others "
-                "may have them"
+                f"the locks of client {id_text(holder)} are lost: its lease expired, and other clients may have "
+                "acquired them"
             )
         if len(self._holders) >= HOLDERS_MAX:
-            raise LimitExceeded(f"{HOLDERS_MAX} clients hold locks, the most that can; end some, or let them share one")
+            raise LimitExceeded(f"the limit of {HOLDERS_MAX} clients with locks is reached; close or share clients")
         self._holders[holder] = Holder(self._served_ms)
 
     def forget(self, *holders: bytes) -> None:
         gone = {holder: self._holders.pop(holder) for holder in holders if holder in self._holders}
-        for place in {place for known in gone.values() for place in known.places}:
-            self._put(place, [lock for lock in self._places[place] if lock.holder not in gone])
+        for key in {key for known in gone.values() for key in known.keys}:
+            self._put(key, [lock for lock in self._locks[key] if lock.holder not in gone])
 
     def expire(self, idle_ms: int, passed_ms: int, limit: int) -> int:
-        """Let the clock go on, and drop at most `limit` holders that were silent for `idle_ms`; return how many."""
+        """Advance the lease clock and drop up to `limit` holders idle for `idle_ms`; return the number dropped."""
         self._served_ms += passed_ms
-        silent: list[bytes] = []
+        expired: list[bytes] = []
         for holder, known in self._holders.items():
-            if len(silent) == limit or self._served_ms - known.heard_ms < idle_ms:
+            if len(expired) == limit or self._served_ms - known.renewed_ms < idle_ms:
                 break
-            silent.append(holder)
-        self.forget(*silent)
-        return len(silent)
+            expired.append(holder)
+        self.forget(*expired)
+        return len(expired)
 
-    def held_by(self, holder: bytes) -> Iterator[tuple[Place, Lock]]:
-        """Yield the locks of a holder; none of one that is not known."""
+    def held_by(self, holder: bytes) -> Iterator[tuple[LockKey, Lock]]:
+        """Yield the locks of a holder, or nothing if the holder is unknown."""
         known = self._holders.get(holder)
-        for place in sorted(known.places) if known is not None else ():
-            yield from ((place, lock) for lock in self._places[place] if lock.holder == holder)
+        for key in sorted(known.keys) if known is not None else ():
+            yield from ((key, lock) for lock in self._locks[key] if lock.holder == holder)
 
     # --- locks
 
-    def blocker(self, place: Place, wanted: Lock) -> Lock | None:
-        """Return the first lock of somebody else that a new one cannot stand beside."""
-        for lock in self._places.get(place, ()):
+    def blocker(self, key: LockKey, wanted: Lock) -> Lock | None:
+        """Return the first lock of another owner that conflicts with `wanted`, if any."""
+        for lock in self._locks.get(key, ()):
             if lock.overlaps(wanted) and (lock.is_exclusive or wanted.is_exclusive) and not lock.is_of(wanted):
                 return lock
         return None
 
-    def require_room(self, place: Place) -> None:
-        """Raise `LimitExceeded` when there are too many locks for one more."""
+    def require_room(self, key: LockKey) -> None:
+        """Raise `LimitExceeded` if the cluster or the file has reached its limit of locks."""
         if self._count >= LOCKS_MAX:
-            raise LimitExceeded(f"there are {LOCKS_MAX} locks, the most that can be; close some files")
-        if len(self._places.get(place, ())) >= LOCKS_OF_FILE_MAX:
-            raise LimitExceeded(f"one file has {LOCKS_OF_FILE_MAX} locks, the most it can; lock longer ranges of it")
+            raise LimitExceeded(f"the cluster has reached its limit of {LOCKS_MAX} locks; close some locked files")
+        if len(self._locks.get(key, ())) >= LOCKS_OF_FILE_MAX:
+            raise LimitExceeded(f"the file has reached its limit of {LOCKS_OF_FILE_MAX} locks; lock larger ranges")
 
-    def is_cut(self, place: Place, given: Lock) -> bool:
-        """Whether unlocking a range leaves two locks of one."""
-        locks = self._places.get(place, ())
+    def would_split(self, key: LockKey, given: Lock) -> bool:
+        """Whether unlocking the range would split one lock into two."""
+        locks = self._locks.get(key, ())
         return any(lock.start < given.start and given.end < lock.end and lock.is_of(given) for lock in locks)
 
-    def take(self, place: Place, new: Lock) -> None:
-        """Lock a range, which nobody else keeps from it: what its owner has there becomes of this mode."""
+    def take(self, key: LockKey, new: Lock) -> None:
+        """Add a lock that has no conflict. It replaces the owner's locks in its range and merges with adjacent ones."""
         found, start, end = [], new.start, new.end
-        for lock in self._without(place, new):
+        for lock in self._without(key, new):
             is_alike = lock.is_of(new) and lock.is_exclusive == new.is_exclusive
             if is_alike and lock.end == new.start:
                 start = lock.start
@@ -147,18 +147,18 @@ class LockTable:
                 found.append(lock)
         found.append(new._replace(start=start, end=end))
         found.sort()
-        self._put(place, found)
-        self._holders[new.holder].places.add(place)
+        self._put(key, found)
+        self._holders[new.holder].keys.add(key)
 
-    def give_back(self, place: Place, given: Lock) -> None:
-        """Unlock a range; what the owner has beside it stays."""
-        self._put(place, sorted(self._without(place, given)))
-        if not any(lock.holder == given.holder for lock in self._places.get(place, ())):
-            self._holders[given.holder].places.discard(place)
+    def release(self, key: LockKey, given: Lock) -> None:
+        """Unlock a range. The owner keeps any locked bytes outside it."""
+        self._put(key, sorted(self._without(key, given)))
+        if not any(lock.holder == given.holder for lock in self._locks.get(key, ())):
+            self._holders[given.holder].keys.discard(key)
 
-    def _without(self, place: Place, given: Lock) -> Iterator[Lock]:
-        """Yield the locks of a place as they are without a range of one owner."""
-        for lock in self._places.get(place, ()):
+    def _without(self, key: LockKey, given: Lock) -> Iterator[Lock]:
+        """Yield the locks under a key, with the range of `given` removed from its owner's locks."""
+        for lock in self._locks.get(key, ()):
             if not lock.is_of(given) or not lock.overlaps(given):
                 yield lock
                 continue
@@ -167,44 +167,44 @@ class LockTable:
             if given.end < lock.end:
                 yield lock._replace(start=given.end)
 
-    def _put(self, place: Place, locks: list[Lock]) -> None:
-        self._count += len(locks) - len(self._places.pop(place, ()))
+    def _put(self, key: LockKey, locks: list[Lock]) -> None:
+        self._count += len(locks) - len(self._locks.pop(key, ()))
         if locks:
-            self._places[place] = locks
+            self._locks[key] = locks
 
     # --- dump and load
 
     def holders(self) -> Iterator[tuple[bytes, int]]:
-        """Yield what `restore_holder` takes."""
-        yield from ((holder, self._served_ms - known.heard_ms) for holder, known in self._holders.items())
+        """Yield (holder, time since its last renewal), the arguments of `restore_holder`."""
+        yield from ((holder, self._served_ms - known.renewed_ms) for holder, known in self._holders.items())
 
     def restore_holder(self, holder: bytes, silent_ms: int) -> None:
         self._holders[holder] = Holder(self._served_ms - silent_ms)
 
-    def locks(self) -> Iterator[tuple[Place, Lock]]:
-        """Yield what `restore` takes, by place."""
-        for place in sorted(self._places):
-            yield from ((place, lock) for lock in self._places[place])
+    def locks(self) -> Iterator[tuple[LockKey, Lock]]:
+        """Yield (key, lock) sorted by key, the arguments of `restore`."""
+        for key in sorted(self._locks):
+            yield from ((key, lock) for lock in self._locks[key])
 
-    def restore(self, place: Place, lock: Lock) -> None:
-        """Add a lock of a known holder; those of a place come in their order."""
-        self._places.setdefault(place, []).append(lock)
-        self._holders[lock.holder].places.add(place)
+    def restore(self, key: LockKey, lock: Lock) -> None:
+        """Add a lock from a checkpoint. Its holder must exist, and the locks of each key must arrive sorted."""
+        self._locks.setdefault(key, []).append(lock)
+        self._holders[lock.holder].keys.add(key)
         self._count += 1
 
     def check_invariants(self) -> None:
-        """Raise AssertionError unless the table agrees with itself, and no two locks exclude each other."""
-        places: dict[bytes, set[Place]] = {holder: set() for holder in self._holders}
-        for place, locks in self._places.items():
-            assert locks, f"{place} is kept without a lock"
-            assert locks == sorted(locks), f"the locks of {place} are out of order"
+        """Raise AssertionError if the table is inconsistent or two locks conflict."""
+        keys: dict[bytes, set[LockKey]] = {holder: set() for holder in self._holders}
+        for key, locks in self._locks.items():
+            assert locks, f"{key} has an empty lock list"
+            assert locks == sorted(locks), f"the locks of {key} are out of order"
             for number, lock in enumerate(locks):
                 assert lock.start < lock.end, f"{lock} is empty"
-                places[lock.holder].add(place)
+                keys[lock.holder].add(key)
                 for other in locks[:number]:
                     is_double = other.overlaps(lock) and (other.is_of(lock) or other.is_exclusive or lock.is_exclusive)
-                    assert not is_double, f"{other} and {lock} exclude each other"
-        assert places == {holder: known.places for holder, known in self._holders.items()}, "places are wrong"
-        assert self._count == sum(map(len, self._places.values())), f"{self._count} locks were counted"
-        heard = [known.heard_ms for known in self._holders.values()]
-        assert heard == sorted(heard), "holders are not in the order in which they were heard"
+                    assert not is_double, f"{other} conflicts with {lock}"
+        assert keys == {holder: known.keys for holder, known in self._holders.items()}, "the holder index is wrong"
+        assert self._count == sum(map(len, self._locks.values())), f"the lock counter, {self._count}, is wrong"
+        renewals = [known.renewed_ms for known in self._holders.values()]
+        assert renewals == sorted(renewals), "holders are not ordered by last renewal"

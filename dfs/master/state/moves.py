@@ -1,12 +1,11 @@
-"""Where files went lately: for clients that have one open while others rename or delete it, or a directory above it.
+"""A log of recent renames and deletions, which lets a client find an open file after another client moved it.
 
-Files are found by path only; an index by inode would cost each of them some 100 bytes. This remembers the latest
-changes of names instead, which is enough for who asks every few seconds. It is no part of a dump: a master that has
-just begun may not know, and then says so.
+Files are indexed by path only, because an inode index would cost about 100 bytes per file. A bounded log is enough for
+clients that poll every few seconds. It is not checkpointed, so a restarted master may have to answer "unknown".
 
-Who hears that a file was deleted throws away what it has not stored of it, so that must be certain: a file that was in
-a deleted directory may have been renamed out of it before, in a change that is forgotten. And two files can have one
-inode: one that a snapshot brought back, and the original, which was moved away before.
+A client discards its unwritten data when it learns that the file was deleted, so that answer must be certain. Two cases
+make it uncertain. A file may have left a deleted directory in a rename that is no longer in the log. And two files can
+have the same inode: one restored from a snapshot, and the original, which had been moved elsewhere.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ from typing import Final, NamedTuple
 from dfs.master.state.nodes import Directory, Node
 from dfs.paths import is_below
 
-MOVES_MAX: Final = 20_000  # remembered; about 500 bytes each
-DIRECTORIES_MAX: Final = 1_000  # of them, of directories: each file that is looked for follows all of these
-SOURCES_MAX: Final = 8  # of one move
-PLACES_MAX: Final = 30  # where one file may be
+MOVES_MAX: Final = 20_000  # log entries; about 500 bytes each
+DIRECTORIES_MAX: Final = 1_000  # log entries for directories; each lookup scans all of these
+SOURCES_MAX: Final = 8  # former paths recorded per entry
+CANDIDATES_MAX: Final = 30  # candidate paths per lookup
 
 
 class Move(NamedTuple):
-    """`sources`: where it was, and where it had come from before, latest first; `target` "": it was deleted."""
+    """A rename, or a deletion if `target` is "". `sources` are the node's former paths, newest first."""
 
     number: int
     time_us: int
@@ -36,18 +35,18 @@ class Move(NamedTuple):
 
 
 class MoveLog:
-    """The latest changes of names, oldest first."""
+    """Recent renames and deletions, oldest first."""
 
     def __init__(self) -> None:
         self._count = 0
         self._moves: deque[Move] = deque()
-        self._directories: deque[Move] = deque()  # those of directories
+        self._directories: deque[Move] = deque()  # the entries for directories
         self._latest: dict[int, Move] = {}  # by inode
-        self._twins_below = 0  # two files or directories may have the same inode below this one
-        self.forgotten_us = 0  # the time of the latest change that is not remembered
+        self._duplicates_below = 0  # inode numbers below this may have been duplicated by a snapshot restore
+        self.forgotten_us = 0  # time of the newest change that is no longer in the log
 
-    def note(self, node: Node, source: str, target: str, time_us: int) -> None:
-        """Note that a node was renamed, deleted (`target` ""), or brought back."""
+    def record(self, node: Node, source: str, target: str, time_us: int) -> None:
+        """Record that a node was renamed, deleted (`target` is "") or undeleted."""
         self._count += 1
         before = self._latest.get(node.inode)
         earlier = before.sources[: SOURCES_MAX - 1] if before is not None and before.target == source else ()
@@ -68,57 +67,59 @@ class MoveLog:
             self._directories.popleft()
 
     def forget(self, now_us: int, next_inode: int) -> None:
-        """Forget all: a snapshot was restored, and brings files back whose inodes stand here as moved or deleted; or a
-        state was loaded, in which that may have happened."""
+        """Clear the log after a snapshot restore or a checkpoint load.
+
+        A restore brings back inodes that the log lists as moved or deleted, and a checkpoint may follow a restore.
+        """
         self._moves.clear()
         self._directories.clear()
         self._latest.clear()
-        self.forgotten_us, self._twins_below = now_us, next_inode
+        self.forgotten_us, self._duplicates_below = now_us, next_inode
 
     def find(self, path: str, inodes: Sequence[int], as_of_us: int) -> str | None:
-        """Return where a file is that was at `path`, "" when it was deleted, None when nothing is known.
+        """Return the current path of the file that was at `path`, "" if it was deleted, or None if unknown.
 
-        `inodes`: its own, then those of the directories that it was in, the innermost first. `as_of_us`: when it was
-        there, or earlier.
+        `inodes` are those of the file and its ancestors, innermost first. `as_of_us` is no later than the last time at
+        which the file was known to be at `path`.
         """
         names, is_sure = path.split("/"), as_of_us >= self.forgotten_us
         for height, inode in enumerate(inodes):
             first = self._latest.get(inode)
             if first is None:
                 continue
-            if inode >= self._twins_below or "/".join(names[: len(names) - height]) in first.sources:
-                break  # nothing further down has moved since it was seen there
-            is_sure = False  # its twin has moved, and may hide that it has, too
+            if inode >= self._duplicates_below or "/".join(names[: len(names) - height]) in first.sources:
+                break  # the innermost node that has moved since the client saw the file
+            is_sure = False  # another node with this inode moved, and its entry may hide a move of this one
         else:
             return None
         if not first.target:
             return "" if not height or is_sure else None
-        place = "/".join((first.target, *names[len(names) - height :]))
+        candidate = "/".join((first.target, *names[len(names) - height :]))
         gone: Move | None = None
         for move in self._directories_since(first):
             source = move.sources[0]
             is_back = gone is not None and (gone.inode, gone.sources[0]) == (move.inode, source)
-            if is_back or (gone is None and is_below(place, source)):
+            if is_back or (gone is None and is_below(candidate, source)):
                 gone = None if move.target else move
-                place = (move.target or source) + place[len(source) :]
+                candidate = (move.target or source) + candidate[len(source) :]
         if gone is None:
-            return place
+            return candidate
         return "" if is_sure else None
 
-    def places(self, path: str) -> tuple[str, ...]:
-        """Return where a file may be that was at `path` at some time, since directories above it were renamed.
+    def candidate_paths(self, path: str) -> tuple[str, ...]:
+        """Return the paths to which renames of ancestor directories may have moved the file at `path`.
 
-        For those who do not know the inodes of these directories; the inode of what is there tells whether it is it.
+        This serves clients that do not know the ancestors' inodes. The caller must check the inode at each path.
         """
         found, above = {path: None}, set(_above(path))
         for move in self._directories:
             source, target = move.sources[0], move.target
             if not target or source not in above:
                 continue
-            for place in [known for known in found if is_below(known, source)]:
-                if len(found) <= PLACES_MAX:
-                    found[target + place[len(source) :]] = None
-                    above.update(_above(target + place[len(source) :]))
+            for candidate in [known for known in found if is_below(known, source)]:
+                if len(found) <= CANDIDATES_MAX:
+                    found[target + candidate[len(source) :]] = None
+                    above.update(_above(target + candidate[len(source) :]))
         return tuple(found)[1:]
 
     def _directories_since(self, first: Move) -> list[Move]:
@@ -132,6 +133,6 @@ class MoveLog:
 
 
 def _above(path: str) -> Iterator[str]:
-    """Yield the directories above a path but the root, the innermost first."""
+    """Yield the ancestors of a path, innermost first, excluding the root."""
     while path := path.rpartition("/")[0]:
         yield path

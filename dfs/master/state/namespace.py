@@ -1,13 +1,14 @@
-"""The tree of directories and files, with exact totals at every directory.
+"""The live directory tree, with exact usage totals in every directory.
 
-Nodes know neither their names nor their parents: a path is walked from the root, and the directories met on the way
-are where totals change. So a rename is O(depth), a subtree in the trash needs no upkeep, and the memory holds no cycle.
+A node stores neither its name nor its parent. Each operation walks its path from the root and updates the totals of the
+directories that it passes. A rename is thus O(depth), a subtree in the trash needs no maintenance, and there are no
+reference cycles.
 
-Paths have a longest size and a greatest depth, also for what is in a directory that moves. So each directory keeps how
-far the names below it reach at most (`Directory.stretch`): exact when names come, and too much after the longest one
-has gone. A look at one number is enough nearly always. Only where it says no, the directories that may reach too far
-are looked through; those that do not keep the better number, so nobody pays for the same again. The answer follows from
-the tree alone, whatever a master remembers.
+The limits on path length and depth also apply to the contents of a directory that is moved. Each directory therefore
+keeps an upper bound on the length and depth of the paths below it (`Directory.extend_bounds`). The bound grows when
+entries are added but does not shrink when they are removed. It nearly always decides the check alone. Otherwise the
+check scans the subdirectories whose bound is too high, and on success tightens their bounds to avoid a repeat scan. The
+result depends only on the tree, never on the cached bounds, so all masters agree.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ from dfs.master.state.sharing import Sharing, take_totals
 from dfs.net.parts import SYSTEM_XATTRS, FileStatus, Kind
 from dfs.paths import PATH_DEPTH_MAX, PATH_SIZE_MAX, ROOT, SNAPSHOTS, SNAPSHOTS_MARK, join, split, split_snapshot
 
-FIRST_ID = 2  # that is drawn for an inode or version; the root has 1
+FIRST_ID = 2  # the first inode or version number to be allocated; the root has inode 1
 _SHOWN_MAX = 200  # characters of a path in an error message
 
 
 @dataclass(slots=True)
-class Place:
-    """Where a path leads: the directories from the root to the parent, and what is there.
+class ResolvedPath:
+    """A resolved path: the directories from the root to the parent (`chain`), and the node at the path, if any.
 
-    `missing`: ancestors that do not exist yet, below the last of `chain` (only when they were asked to be made).
+    `missing` names the ancestors below the end of `chain` that do not exist yet. It is set only with `parents=True`.
     """
 
     path: str
@@ -46,12 +47,12 @@ class Place:
 
 
 def shown(path: str) -> str:
-    """Return a path as error messages quote it."""
+    """Quote a path for an error message, truncating a long one."""
     return repr(path) if len(path) <= _SHOWN_MAX else f"{path[:_SHOWN_MAX]!r}…"
 
 
 def walk(node: Node) -> Iterator[Node]:
-    """Yield a node and all below it, each directory before its entries; the order is the same on every replica."""
+    """Yield a node and its descendants, each directory before its entries, in the same order on every master."""
     stack = [node]
     while stack:
         node = stack.pop()
@@ -61,7 +62,7 @@ def walk(node: Node) -> Iterator[Node]:
 
 
 def files_below(node: Node) -> Iterator[File]:
-    """Yield a file itself, or all files below a directory."""
+    """Yield `node` if it is a file, or else all files below it."""
     return (found for found in walk(node) if isinstance(found, File))
 
 
@@ -70,20 +71,23 @@ def status_of(path: str, node: Node) -> FileStatus:
 
 
 def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = False) -> tuple[FileStatus, ...]:
-    """Return the status of each (path, node). Directories are long: so in one loop, and with all arguments in their
-    places, which takes a third less time than a tuple of those that files and directories share."""
+    """Return the status of each (path, node).
+
+    This is the hot loop of directory listings. Spelling out the positional arguments in both branches takes a third
+    less time than unpacking a tuple of the common ones.
+    """
     found = []
     for path, node in entries:
-        its, time_us = node.attributes, node.mtime_us
-        xattrs = its.xattrs
+        attrs, time_us = node.attributes, node.mtime_us
+        xattrs = attrs.xattrs
         if xattrs and not with_xattrs:
             xattrs = tuple(xattr for xattr in xattrs if xattr[0].startswith(SYSTEM_XATTRS))
         if isinstance(node, File):
-            size, goal = node.size, its.replication
+            size, goal = node.size, attrs.replication
             status = FileStatus(
                 path,
                 Kind.FILE,
-                size or len(its.link),
+                size or len(attrs.link),
                 size * goal,
                 time_us // 1000,
                 node.inode,
@@ -92,12 +96,12 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
                 extent_count(node.extents),
                 0,
                 0,
-                its.mode,
-                its.uid,
-                its.gid,
+                attrs.mode,
+                attrs.uid,
+                attrs.gid,
                 time_us,
                 node.ctime_us,
-                its.link,
+                attrs.link,
                 xattrs,
             )
         else:
@@ -113,12 +117,12 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
                 0,
                 node.file_count,
                 node.directory_count,
-                its.mode,
-                its.uid,
-                its.gid,
+                attrs.mode,
+                attrs.uid,
+                attrs.gid,
                 time_us,
                 node.ctime_us,
-                its.link,
+                attrs.link,
                 xattrs,
             )
         found.append(status)
@@ -126,32 +130,32 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
 
 
 def check_changeable(path: str) -> None:
-    """Raise `ReadOnly` or `InvalidName` when a path leads into snapshots."""
-    cut = split_snapshot(path)
-    if cut is None:
+    """Raise `ReadOnly` if a path is a snapshot or inside one, and `InvalidName` if it is `.snapshot` itself."""
+    in_snapshot = split_snapshot(path)
+    if in_snapshot is None:
         return
-    directory, inner = cut
+    directory, inner = in_snapshot
     if not inner:
         raise InvalidName(
             f"{shown(path)}: the name {SNAPSHOTS!r} is reserved for the snapshots of {shown(directory)}; choose another"
         )
     if len(inner) == 1:
         raise ReadOnly(
-            f"{shown(path)} is a snapshot, which never changes; `dfs snapshot rm` removes it as a whole, `dfs snapshot "
-            "restore` goes back to it"
+            f"{shown(path)} is a snapshot and is read-only; remove it with `dfs snapshot rm`, or roll back to it with "
+            "`dfs snapshot restore`"
         )
     raise ReadOnly(
-        f"{shown(path)} is in a snapshot, which never changes; copy it out of there (cp), or bring it back: "
+        f"{shown(path)} is in a snapshot and is read-only; copy it out with `dfs cp`, or restore it with "
         "`dfs snapshot restore`"
     )
 
 
 def descend(root: Directory, parts: Sequence[str], path: str) -> Node:
-    """Return the node at `parts` below a directory; raise `NotFound` or `NotADirectory`. `path` is for the message."""
+    """Return the node at components `parts` below `root`; raise `NotFound` or `NotADirectory`, citing `path`."""
     node: Node = root
     for name in parts:
         if isinstance(node, File):
-            raise NotADirectory(f"{shown(path)}: what is before {shown(name)} is a file")
+            raise NotADirectory(f"{shown(path)}: the parent of {shown(name)} is a file")
         child = node.entries.get(name)
         if child is None:
             raise NotFound(f"{shown(path)} does not exist: there is no {shown(name)}")
@@ -160,158 +164,158 @@ def descend(root: Directory, parts: Sequence[str], path: str) -> Node:
 
 
 class Namespace:
-    """The live tree. Methods that change it expect that their caller has checked everything.
+    """The live directory tree. The methods that modify it assume that the caller has validated the operation.
 
-    `sharing` gives directories tables of their own before they change.
+    `sharing` copies a directory's entry table before a change if a snapshot shares the table.
     """
 
     def __init__(self, sharing: Sharing) -> None:
         self.sharing = sharing
         self.root = Directory(1, 0, 0)
-        self.next_id = FIRST_ID  # of the next inode or version; no version comes twice at a path, whatever moves there
+        self.next_id = FIRST_ID  # one counter for inodes and versions, so that new content never reuses a version
 
-    def draw_id(self) -> int:
+    def allocate_id(self) -> int:
         self.next_id += 1
         return self.next_id - 1
 
-    def locate(self, path: str, *, parents: bool = False) -> Place:
-        """Find a path that is to be changed; what the place holds may then be changed, and is in no snapshot.
+    def locate(self, path: str, *, parents: bool = False) -> ResolvedPath:
+        """Resolve a path for writing. Its directories are unshared from snapshots, so the result may be modified.
 
-        Raise `InvalidName`, `ReadOnly` (in a snapshot), `NotADirectory` (a file on the way), `NotFound` (a missing
-        ancestor, unless `parents` will make it) or `Overloaded` (a large directory is being copied).
+        Raise `InvalidName`, `ReadOnly` (inside a snapshot), `NotADirectory` (an ancestor is a file), `NotFound` (an
+        ancestor is missing and `parents` is false) or `Overloaded` (a large directory is still being copied).
         """
         if SNAPSHOTS_MARK in path:
             check_changeable(path)
         return self.look(path, parents=parents, is_to_change=True)
 
-    def look(self, path: str, *, parents: bool = False, is_to_change: bool = False) -> Place:
-        """Find a path that is only looked at, unless `locate` asks."""
+    def look(self, path: str, *, parents: bool = False, is_to_change: bool = False) -> ResolvedPath:
+        """Resolve a path for reading. Only `locate` passes `is_to_change`."""
         parts = split(path)
         if not parts:
-            return Place(path, [], (), "", self.root)
+            return ResolvedPath(path, [], (), "", self.root)
         directory = self.root
         chain = [directory]
         for index, name in enumerate(parts[:-1]):
             if is_to_change and directory.entries.sharers > 1:
-                self.sharing.own(directory)
+                self.sharing.unshare(directory)
             child = directory.entries.get(name)
             if child is None:
                 if parents:
-                    return Place(path, chain, parts[index:-1], parts[-1], None)
+                    return ResolvedPath(path, chain, parts[index:-1], parts[-1], None)
                 raise NotFound(f"{shown(path)}: directory {shown('/' + '/'.join(parts[: index + 1]))} does not exist")
             if isinstance(child, File):
                 raise NotADirectory(f"{shown(path)}: {shown('/' + '/'.join(parts[: index + 1]))} is a file")
             directory = child
             chain.append(directory)
         if is_to_change and directory.entries.sharers > 1:
-            self.sharing.own(directory)
-        return Place(path, chain, (), parts[-1], directory.entries.get(parts[-1]))
+            self.sharing.unshare(directory)
+        return ResolvedPath(path, chain, (), parts[-1], directory.entries.get(parts[-1]))
 
     def find(self, path: str) -> Node:
-        """Return the node at a path, to look at it; raise `NotFound` or what `look` raises."""
+        """Return the node at a path, for reading only; raise `NotFound`, `NotADirectory` or `InvalidName`."""
         node = node_below(self.root, split(path))
         if node is None:
-            self.look(path)  # it tells what is wrong on the way
+            self.look(path)  # raises a more specific error if an ancestor is the problem
             raise NotFound(f"{shown(path)} does not exist")
         return node
 
-    def link(self, place: Place, node: Node, now_us: int) -> None:
-        """Put `node` at a place where nothing is, making the missing ancestors, which belong to its owner."""
-        for name in place.missing:
+    def link(self, resolved: ResolvedPath, node: Node, now_us: int) -> None:
+        """Insert `node` at a vacant path. Missing ancestors are created with the node's owner and group."""
+        for name in resolved.missing:
             attributes = plain(DIRECTORY_MODE, node.attributes.uid, node.attributes.gid, 0)
-            directory = Directory(self.draw_id(), now_us, now_us, attributes)
-            self._link(place, name, directory, now_us)
-            place.chain.append(directory)
-        place.missing = ()
-        self._link(place, place.name, node, now_us)
-        place.node = node
+            directory = Directory(self.allocate_id(), now_us, now_us, attributes)
+            self._link(resolved, name, directory, now_us)
+            resolved.chain.append(directory)
+        resolved.missing = ()
+        self._link(resolved, resolved.name, node, now_us)
+        resolved.node = node
 
-    def _link(self, place: Place, name: str, node: Node, now_us: int) -> None:
-        chain = place.chain
+    def _link(self, resolved: ResolvedPath, name: str, node: Node, now_us: int) -> None:
+        chain = resolved.chain
         chain[-1].entries.add(name, node)
         chain[-1].entries_changed(now_us)
         account(chain, node, 1)
-        if chain[-1].stretch(name, node):
-            self.stretch_above(place)
+        if chain[-1].extend_bounds(name, node):
+            self.propagate_bounds(resolved)
 
-    def stretch_above(self, place: Place) -> None:
-        """Tell the directories above the last one of a place's chain how far the names in that reach now."""
-        names, chain = split(place.path), place.chain
+    def propagate_bounds(self, resolved: ResolvedPath) -> None:
+        """Propagate the parent directory's path length and depth bounds up to the root."""
+        names, chain = split(resolved.path), resolved.chain
         for index in range(len(chain) - 2, -1, -1):
-            if not chain[index].stretch(names[index], chain[index + 1]):
+            if not chain[index].extend_bounds(names[index], chain[index + 1]):
                 return
 
-    def unlink(self, place: Place, now_us: int) -> Node:
-        """Take away and return the node at a place that is not the root."""
-        node = place.node
+    def unlink(self, resolved: ResolvedPath, now_us: int) -> Node:
+        """Remove and return the node at a path other than the root."""
+        node = resolved.node
         assert node is not None, "nothing to unlink"
-        place.chain[-1].entries.remove(place.name)
-        place.chain[-1].entries_changed(now_us)
-        account(place.chain, node, -1)
-        place.node = None
+        resolved.chain[-1].entries.remove(resolved.name)
+        resolved.chain[-1].entries_changed(now_us)
+        account(resolved.chain, node, -1)
+        resolved.node = None
         return node
 
-    def create_file(self, place: Place, file: File, now_us: int) -> None:
-        """Put a new file at a place where nothing is; its inode is drawn here and is its first version, too."""
-        self.link(place, file, now_us)
-        file.inode = file.version = self.draw_id()
+    def create_file(self, resolved: ResolvedPath, file: File, now_us: int) -> None:
+        """Insert a new file at a vacant path and allocate its inode number, which is also its first version."""
+        self.link(resolved, file, now_us)
+        file.inode = file.version = self.allocate_id()
 
-    def set_content(self, place: Place, content: File) -> File:
-        """Give the file at a place the content, attributes and times of `content`, at once; the inode stays.
+    def set_content(self, resolved: ResolvedPath, content: File) -> File:
+        """Replace a file's extents, attributes and times with those of `content`, keeping its inode.
 
         Return a detached file that holds the old content.
         """
-        file = place.node
+        file = resolved.node
         assert isinstance(file, File), "only a file has content"
         old = File(file.inode, file.version, file.mtime_us, file.ctime_us, file.attributes, file.size, file.extents)
-        account(place.chain, old, -1)
+        account(resolved.chain, old, -1)
         file.extents, file.size = content.extents, content.size
-        file.attributes, file.version = content.attributes, self.draw_id()
+        file.attributes, file.version = content.attributes, self.allocate_id()
         file.mtime_us, file.ctime_us = content.mtime_us, content.ctime_us
-        account(place.chain, file, 1)
+        account(resolved.chain, file, 1)
         return old
 
-    def set_replication(self, place: Place, replication: int) -> None:
-        """Set the goal of all files below a place, and the stored sizes that follow from it."""
-        node = place.node
-        assert node is not None, "nothing there"
+    def set_replication(self, resolved: ResolvedPath, replication: int) -> None:
+        """Set the replication factor of all files at or below a path, and update the stored size totals."""
+        node = resolved.node
+        assert node is not None, "the path does not exist"
         before = node.stored_size if isinstance(node, Directory) else node.size * node.replication
         for found in walk(node):
             if isinstance(found, File):
                 found.attributes = with_replication(found.attributes, replication)
             else:
                 found.stored_size = found.size * replication
-        for directory in place.chain:
+        for directory in resolved.chain:
             directory.stored_size += node.size * replication - before
 
     def copy(self, source: Node, now_us: int) -> Node:
-        """Return a detached copy of a subtree that shares the content; inodes and versions are new."""
-        made = self._twin(source, now_us)
+        """Return a detached copy of a subtree, with the same extents but new inodes and versions."""
+        made = self._clone(source, now_us)
         todo = [(source, made)]
         while todo:
-            node, twin = todo.pop()
-            if isinstance(node, Directory) and isinstance(twin, Directory):
+            node, clone = todo.pop()
+            if isinstance(node, Directory) and isinstance(clone, Directory):
                 for name, child in node.entries.items():
-                    twin_child = self._twin(child, now_us)
-                    twin.entries.add(name, twin_child)
+                    cloned_child = self._clone(child, now_us)
+                    clone.entries.add(name, cloned_child)
                     if isinstance(child, Directory):
-                        todo.append((child, twin_child))
+                        todo.append((child, cloned_child))
         return made
 
-    def _twin(self, node: Node, now_us: int) -> Node:
-        inode = self.draw_id()
+    def _clone(self, node: Node, now_us: int) -> Node:
+        inode = self.allocate_id()
         if isinstance(node, File):
             return File(inode, inode, now_us, now_us, node.attributes, node.size, node.extents)
-        twin = Directory(inode, now_us, now_us, node.attributes)
-        take_totals(twin, node)
-        return twin
+        clone = Directory(inode, now_us, now_us, node.attributes)
+        take_totals(clone, node)
+        return clone
 
 
 Contents = dict[tuple[int, int], tuple[int, bytes]]  # (inode, version) -> (size, extents)
 
 
 def check_tree(root: Directory, next_id: int, seen: Contents, path: str = ROOT) -> None:
-    """Raise AssertionError unless totals, sorted entries and ids of a tree are right; add its files to `seen`."""
+    """Raise AssertionError unless a tree's totals, entry order and IDs are valid; add its files to `seen`."""
     order: list[tuple[str, Directory]] = [(path, root)]
     for where, directory in order:
         for name, node in directory.entries.items():
@@ -322,7 +326,7 @@ def check_tree(root: Directory, next_id: int, seen: Contents, path: str = ROOT) 
         actual = Directory(directory.inode, 0, 0)
         for name, node in directory.entries.items():
             account((actual,), node, 1)
-            assert not directory.stretch(name, node), f"{join(where, name)} reaches further than its directory knows"
+            assert not directory.extend_bounds(name, node), f"{join(where, name)} exceeds its directory's path bounds"
             if isinstance(node, File):
                 check_file(join(where, name), node, next_id, seen)
         assert 0 < directory.inode < next_id, f"{where}: inode {directory.inode}, the counter is at {next_id}"
@@ -332,10 +336,10 @@ def check_tree(root: Directory, next_id: int, seen: Contents, path: str = ROOT) 
 
 
 def check_file(path: str, file: File, next_id: int, seen: Contents) -> None:
-    """Raise AssertionError unless a file's numbers are possible, and its inode and version say what is in it.
+    """Raise AssertionError unless a file's fields are valid and its (inode, version) identifies its content.
 
-    A file and its images in snapshots have the same inode, and so do two files when one was restored and the other,
-    moved away, is the original; the same version of an inode is the same content everywhere.
+    Several files can have one inode: a file and its snapshots, or a restored file and the original that was moved away.
+    If their versions are equal too, their content must be equal.
     """
     assert 0 < file.inode < next_id, f"{path}: inode {file.inode}, the counter is at {next_id}"
     assert file.inode <= file.version < next_id, f"{path}: version {file.version} of inode {file.inode}, next {next_id}"
@@ -347,20 +351,20 @@ def check_file(path: str, file: File, next_id: int, seen: Contents) -> None:
 
 
 def check_names(path: str, node: Node) -> None:
-    """Raise `InvalidName` when something in `node` would have a name at `path` that no call takes."""
+    """Raise `InvalidName` if placing `node` at `path` would make a descendant's path too long or too deep."""
     if not isinstance(node, Directory):
         return
     depth = PATH_DEPTH_MAX - len(split(path))
     size = PATH_SIZE_MAX - (0 if path == ROOT else len(path.encode()))
     if not _fits(node, depth, size):
         raise InvalidName(
-            f"what is in this directory would have names below {shown(path)} of more than {PATH_SIZE_MAX} bytes or "
-            f"{PATH_DEPTH_MAX} components, which nobody could use; choose a shorter place, or shorten names in it"
+            f"paths below {shown(path)} would exceed the limit of {PATH_SIZE_MAX} bytes or {PATH_DEPTH_MAX} "
+            "components; choose a shorter destination, or shorten the names in the directory"
         )
 
 
 def _fits(top: Directory, depth: int, size: int) -> bool:
-    """Whether no name below `top` has more than `depth` components or `size` bytes, a slash before each counted."""
+    """Whether all paths below `top` have at most `depth` components and `size` bytes, including each leading slash."""
     seen: list[tuple[Directory, int, int]] = []
     stack = [(top, depth, size)]
     while stack:

@@ -1,12 +1,12 @@
-"""The nodes of a tree: files, directories with their totals, and the sorted tables of a directory's entries.
+"""The nodes of the namespace: files, directories, and the sorted entry table of a directory.
 
-A node knows neither its name nor its parent: it may stand in several trees at once (dfs.master.state.sharing).
+A node stores neither its name nor its parent, so it can belong to several trees (dfs.master.state.sharing).
 
-An entry table stays cheap from no entry to millions. Names are kept in code point order (which is the byte order of
-UTF-8) in blocks of at most `BLOCK_MAX`. The names of a block are one bytes object, NUL before, between and after them,
-which no name can hold: a name costs its bytes and one more, and is found by a search in C. The nodes of a block are a
-tuple beside it: the garbage collector stops looking at tuples that hold files only. No hash table, no second sorted
-copy, pages of a listing cost what they return, and two replicas iterate alike by construction.
+An entry table is compact at any size, from empty to millions of entries. Names are sorted in code point order, which is
+UTF-8 byte order, in blocks of at most `BLOCK_MAX`. A block's names form one bytes object, delimited and enclosed by NUL
+bytes, so a name costs its length plus one byte and is found by `bytes.find`. A block's nodes form a parallel tuple,
+which the garbage collector stops tracking if it holds only files. There is no hash table and no separate sorted index,
+a listing page costs O(page size), and all masters iterate in the same order.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from dfs.master.state.attributes import DIRECTORY, Attributes
 NodeT = TypeVar("NodeT")
 FoundT = TypeVar("FoundT")
 
-BLOCK_MAX = 64  # names in one block; a fuller one is split. An insertion copies a block: 2 microseconds
+BLOCK_MAX = 64  # names per block; a larger block is split. An insertion copies the block, which takes 2 microseconds
 _NUL = b"\0"
-_PAST = b"\0\xff"  # after a name: past every block that begins with it, for UTF-8 knows no byte 255
+_PAST = b"\0\xff"  # name + _PAST sorts after any block that starts with the name, because UTF-8 never contains 0xff
 
 
 class EntryTable(Generic[NodeT]):
-    """A sorted map; `len()` is its number of entries. There is always a block; only the first one may be empty.
+    """A sorted map from name to node. It always has a block, and a block is empty only if it is the only one.
 
-    `sharers`: how many directories have it (dfs.master.state.sharing).
+    `sharers` is the number of directories that use this table (dfs.master.state.sharing).
     """
 
     __slots__ = ("_count", "_names", "_nodes", "sharers")
@@ -48,7 +48,7 @@ class EntryTable(Generic[NodeT]):
         return self._count
 
     def _block(self, key: bytes) -> int:
-        """Return the number of the block that holds a name, or would: the last that does not begin after it."""
+        """Return the index of the block for `key`: the last block whose first name is not greater than it."""
         if len(self._names) == 1:
             return 0
         return max(0, bisect_right(self._names, _NUL + key + _PAST) - 1)
@@ -61,14 +61,14 @@ class EntryTable(Generic[NodeT]):
         return None if offset < 0 else self._nodes[block][names.count(_NUL, 0, offset)]
 
     def add(self, name: str, node: NodeT) -> None:
-        """Add a name that is not there yet."""
+        """Add an entry. The name must not exist."""
         key = name.encode("utf-8", "surrogatepass")
         block = self._block(key) if len(self._names) > 1 else 0
         names, nodes = self._names[block], self._nodes[block]
         self._count += 1
         if key > names[names.rfind(_NUL, 0, -1) + 1 : -1]:
             if len(nodes) >= BLOCK_MAX and block == len(self._names) - 1:
-                # Names that arrive in order fill the last block: leave full ones behind, as an append-only list would.
+                # Start a new block instead of splitting, so that insertions in sorted order leave full blocks.
                 self._names.append(_NUL + key + _NUL)
                 self._nodes.append((node,))
                 return
@@ -90,7 +90,7 @@ class EntryTable(Generic[NodeT]):
         self._nodes[block : block + 1] = [nodes[:middle], nodes[middle:]]
 
     def remove(self, name: str) -> None:
-        """Remove a name that is there."""
+        """Remove an entry. The name must exist."""
         key = name.encode("utf-8", "surrogatepass")
         block = self._block(key)
         names, nodes = self._names[block], self._nodes[block]
@@ -105,39 +105,38 @@ class EntryTable(Generic[NodeT]):
 
     def items(self) -> Iterator[tuple[str, NodeT]]:
         for names, nodes in zip(self._names, self._nodes, strict=True):
-            yield from zip(_shown(names), nodes, strict=True)
+            yield from zip(_decode_names(names), nodes, strict=True)
 
     def nodes(self) -> Iterator[NodeT]:
         for nodes in self._nodes:
             yield from nodes
 
     def joined_names(self) -> bytes:
-        """Return all names in order, a NUL before each."""
+        """Return all names in order, each preceded by a NUL byte."""
         return b"".join([names[:-1] for names in self._names])
 
     def select(self, is_wanted: Callable[[NodeT], TypeGuard[FoundT]], after: str) -> Iterator[tuple[str, FoundT]]:
-        """Yield the entries behind the name `after` whose nodes are wanted; blocks without any cost a look at their
-        nodes."""
+        """Yield the entries after `after` whose node passes `is_wanted`. Blocks without a match are not decoded."""
         first = self._block(after.encode("utf-8", "surrogatepass")) if after else 0
         for names, nodes in zip(self._names[first:], self._nodes[first:], strict=True):
             if any(map(is_wanted, nodes)):
-                entries = zip(_shown(names), nodes, strict=True)
+                entries = zip(_decode_names(names), nodes, strict=True)
                 yield from ((name, node) for name, node in entries if is_wanted(node) and name > after)
 
     def has_name_over(self, size: int) -> bool:
-        """Whether a name has more than `size` bytes; of a million names 20 ms."""
+        """Whether any name is longer than `size` bytes. Takes 20 ms per million names."""
         find = re.compile(rb"[^\0]{%d}" % (max(0, size) + 1)).search
         return any(map(find, self._names))
 
     def page(self, after: str, limit: int) -> tuple[list[tuple[str, NodeT]], bool]:
-        """Return the first `limit` entries whose names come after `after`, and whether there are more."""
+        """Return up to `limit` entries whose names sort after `after`, and whether more follow."""
         key = after.encode("utf-8", "surrogatepass")
         block = self._block(key)
         known = self._names[block].split(_NUL)
         start = bisect_right(known, key, 1, len(known) - 1) - 1
         found: list[tuple[str, NodeT]] = []
         for number in range(block, len(self._names)):
-            entries = zip(_shown(self._names[number]), self._nodes[number], strict=True)
+            entries = zip(_decode_names(self._names[number]), self._nodes[number], strict=True)
             found += islice(entries, start, start + limit + 1 - len(found))
             start = 0
             if len(found) > limit:
@@ -145,8 +144,8 @@ class EntryTable(Generic[NodeT]):
                 return found, True
         return found, False
 
-    def take_apart(self) -> Iterator[tuple[NodeT, ...]]:
-        """Take the blocks out, last first; return their nodes. The table is empty at the end."""
+    def free_in_steps(self) -> Iterator[tuple[NodeT, ...]]:
+        """Empty the table block by block, last block first, and yield the nodes of each."""
         while len(self._names) > 1:
             self._names.pop()
             yield self._nodes.pop()
@@ -155,52 +154,53 @@ class EntryTable(Generic[NodeT]):
         yield nodes
 
     def last_name(self) -> str:
-        """Return the last name, "" when there is none."""
+        """Return the last name, or "" if the table is empty."""
         names = self._names[-1]
         return names[names.rfind(_NUL, 0, -1) + 1 : -1].decode("utf-8", "surrogatepass")
 
-    def mapped(self, twin: Callable[[NodeT], NodeT]) -> EntryTable[NodeT]:
-        """Return a table of its own with the same names, and of each node its twin."""
+    def mapped(self, clone: Callable[[NodeT], NodeT]) -> EntryTable[NodeT]:
+        """Return an unshared copy of the table in which each node is replaced by `clone(node)`."""
         made: EntryTable[NodeT] = EntryTable()
         made._count = self._count
         made._names = self._names.copy()
-        made._nodes = [tuple([twin(node) for node in nodes]) for nodes in self._nodes]
+        made._nodes = [tuple([clone(node) for node in nodes]) for nodes in self._nodes]
         return made
 
     def check_invariants(self) -> None:
-        """Raise AssertionError unless the blocks are what the other methods take them for."""
+        """Raise AssertionError if the blocks are malformed or unsorted."""
         assert len(self._names) == len(self._nodes) >= 1, "block lists differ in length"
-        names = [name for block in self._names for name in _shown(block)]
-        assert len(names) == self._count, f"{len(names)} names are kept, {self._count} counted"
+        names = [name for block in self._names for name in _decode_names(block)]
+        assert len(names) == self._count, f"{len(names)} names are stored, the counter is {self._count}"
         assert names == sorted(set(names)), "names are not strictly ascending"
         for block, nodes in zip(self._names, self._nodes, strict=True):
-            count = len(list(_shown(block)))
+            count = len(list(_decode_names(block)))
             assert block.startswith(_NUL), f"a block begins with {block[:1]!r}"
             assert block.endswith(_NUL), f"a block ends with {block[-1:]!r}"
-            assert count or len(self._names) == 1, "an empty block is kept"
+            assert count or len(self._names) == 1, "one of several blocks is empty"
             assert count <= BLOCK_MAX, f"a block holds {count} names"
-            assert count == len(nodes), "a block has more names than nodes or fewer"
+            assert count == len(nodes), "a block has different numbers of names and nodes"
 
 
-def _shown(names: bytes) -> list[str]:
+def _decode_names(names: bytes) -> list[str]:
     return names[1:-1].decode("utf-8", "surrogatepass").split("\0") if len(names) > 1 else []
 
 
 def time_us(time_ms: int, rest_us: int = 0) -> int:
-    """Return a time in microseconds, as files keep it.
+    """Convert a time to microseconds, as a compact int object.
 
-    CPython gives a product or a sum 16 bytes more than it needs, a difference none; there are millions of them.
+    CPython over-allocates the result of a product or sum by 16 bytes, but not that of a difference. The `- 0` saves
+    these bytes in each of millions of files.
     """
     return time_ms * 1000 + rest_us - 0
 
 
 class File(msgspec.Struct, gc=False):
-    """A file's attributes and content. Not tracked by the garbage collector: it holds no container."""
+    """A file's attributes and extent list. It cannot be part of a reference cycle, so GC tracking is off."""
 
     inode: int
     version: int
     mtime_us: int
-    ctime_us: int  # the same object as `mtime_us` or that of other files, nearly always
+    ctime_us: int  # nearly always shares its int object with `mtime_us` or with other files
     attributes: Attributes
     size: int
     extents: bytes  # see dfs.master.state.extents
@@ -216,7 +216,7 @@ class File(msgspec.Struct, gc=False):
 
 @dataclass(slots=True, eq=False)
 class Directory:
-    """A directory and the totals of all below it, itself not counted."""
+    """A directory, with usage totals for its subtree that exclude the directory itself."""
 
     inode: int
     mtime_us: int
@@ -227,22 +227,22 @@ class Directory:
     directory_count: int = 0
     size: int = 0
     stored_size: int = 0  # size times replication, summed over files
-    reach_depth: int = 0  # components of the longest name below, at most (dfs.master.state.namespace)
-    reach_size: int = 0  # its bytes, a slash before each component counted, at most
+    reach_depth: int = 0  # upper bound on the components of any relative path below (dfs.master.state.namespace)
+    reach_size: int = 0  # upper bound on the bytes of such a path, including a slash before each component
 
     @property
     def mtime_ms(self) -> int:
         return self.mtime_us // 1000
 
     def directories(self, after: str = "") -> Iterator[tuple[str, Directory]]:
-        """Yield the directories in this one whose names come after `after`, by name."""
+        """Yield the subdirectories whose names sort after `after`, in order."""
         return self.entries.select(_is_directory, after) if self.directory_count else iter(())
 
     def entries_changed(self, now_us: int) -> None:
         self.mtime_us = self.ctime_us = now_us
 
-    def stretch(self, name: str, node: Node) -> bool:
-        """Note that a node is here under a name; return whether names below reach further than before."""
+    def extend_bounds(self, name: str, node: Node) -> bool:
+        """Raise `reach_depth` and `reach_size` to cover the entry `name`; return whether either grew."""
         depth, size = 1, 1 + name_size(name)
         if isinstance(node, Directory):
             depth, size = depth + node.reach_depth, size + node.reach_size
@@ -264,7 +264,7 @@ def name_size(name: str) -> int:
 
 
 def account(chain: Iterable[Directory], node: Node, sign: int) -> None:
-    """Add (`sign` 1) or take away (-1) what `node` counts for in the directories above it."""
+    """Add (`sign` 1) or subtract (`sign` -1) the usage of `node` in the totals of its ancestors, `chain`."""
     if isinstance(node, File):
         file_count, directory_count, size = sign, 0, sign * node.size
         stored_size = size * node.attributes.replication
@@ -279,17 +279,17 @@ def account(chain: Iterable[Directory], node: Node, sign: int) -> None:
 
 
 def count_nodes(node: Node) -> int:
-    """Return how many files and directories a subtree has, its top included."""
+    """Return the number of files and directories in a subtree, including its root."""
     return 1 if isinstance(node, File) else node.file_count + node.directory_count + 1
 
 
 def stored_size_of(node: Node) -> int:
-    """Return the bytes of a subtree with all replicas."""
+    """Return the size of a subtree in bytes, counting all replicas."""
     return node.size * node.attributes.replication if isinstance(node, File) else node.stored_size
 
 
 def node_below(node: Node | None, names: Iterable[str]) -> Node | None:
-    """Return what is at these names below a node, None when nothing is."""
+    """Return the node at the path components `names` below `node`, or None if there is none."""
     for name in names:
         node = node.entries.get(name) if isinstance(node, Directory) else None
     return node

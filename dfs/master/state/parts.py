@@ -1,4 +1,4 @@
-"""The replicated state as one bundle of its parts, for the handlers of commands, and rules that need several parts."""
+"""`StateParts`, the container of all replicated tables, with the limits and invariants that span several tables."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from dfs.errors import HasSnapshots, InvalidArgument, LimitExceeded, NotADirecto
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_WRITERS
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId
 from dfs.master.state import extents
-from dfs.master.state.chunkmap import TAKEN_APART_STEP, ChunkMap
+from dfs.master.state.chunkmap import FREE_STEP_MAX, ChunkMap
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.extents import EXTENTS_MAX
 from dfs.master.state.inline import on_servers
 from dfs.master.state.locks import LockTable
 from dfs.master.state.moves import MoveLog
-from dfs.master.state.namespace import Contents, Namespace, Place, check_file, check_tree, shown
+from dfs.master.state.namespace import Contents, Namespace, ResolvedPath, check_file, check_tree, shown
 from dfs.master.state.nodes import Directory, EntryTable, File, Node, time_us
 from dfs.master.state.quotas import Growth, QuotaTable
 from dfs.master.state.sessions import SessionTable, WriterTable
@@ -26,28 +26,28 @@ from dfs.master.state.trash import ReleaseQueue, Trash
 from dfs.master.state.views import RegisteredServer
 from dfs.paths import SNAPSHOTS_MARK, split_snapshot
 
-NODES_MAX = 20_000_000  # files and directories in tree and trash (about 8 GB of memory on each master)
-SIZE_TOTAL_MAX = 1 << 59  # bytes, stored and in the trash together; keeps every sum within 64 bits
-SUBTREE_MAX = 25_000  # files and directories that one copy -r or setrep -R touches: a quarter of a second at most
-SUBTREE_EXTENTS_MAX = EXTENTS_MAX  # extents, likewise; the largest single file can still be copied
+NODES_MAX = 20_000_000  # files and directories in the namespace and trash; about 8 GB of memory on each master
+SIZE_TOTAL_MAX = 1 << 59  # stored bytes plus trash bytes; keeps every sum within 64 bits
+SUBTREE_MAX = 25_000  # files and directories per `cp -r` or `setrep -R` command, which then takes at most 0.25 s
+SUBTREE_EXTENTS_MAX = EXTENTS_MAX  # extents per such command; high enough to copy the largest possible file
 TIME_MAX_MS = 253_402_300_799_999  # the end of the year 9999
 SERVERS_MAX = 10_000
 LABEL_SIZE_MAX = 255  # bytes of UTF-8 in a name, an address or a rack
 
 
 class ServerRegistry(dict[ServerId, RegisteredServer]):
-    """Chunk servers that joined and were not removed, alive or not, by id; in the order they joined."""
+    """The registered chunk servers, live or not, by ID and in registration order."""
 
     def put(self, server: RegisteredServer) -> None:
-        """Add a server or change its labels; raise `InvalidArgument` or `LimitExceeded`."""
+        """Add a server or update its name, address and rack; raise `InvalidArgument` or `LimitExceeded`."""
         if len(server.server_id) != ID_SIZE:
-            raise InvalidArgument(f"a server id has {ID_SIZE} bytes, not {len(server.server_id)}")
+            raise InvalidArgument(f"server ID must be {ID_SIZE} bytes, got {len(server.server_id)}")
         for what, label in (("name", server.name), ("address", server.address), ("rack", server.rack)):
             _check_label(what, label)
         old = self.get(server.server_id)
         if old is None and len(self) >= SERVERS_MAX:
-            raise LimitExceeded(f"{SERVERS_MAX} chunk servers are registered, the most a cluster can have")
-        if old is not None:  # what an administrator wants of it outlives a new address
+            raise LimitExceeded(f"the cluster has reached its limit of {SERVERS_MAX} chunk servers")
+        if old is not None:  # draining and maintenance survive re-registration
             server = replace(server, is_leaving=old.is_leaving, maintenance_until_ms=old.maintenance_until_ms)
         self[server.server_id] = server
 
@@ -58,18 +58,18 @@ def _check_label(what: str, label: str) -> None:
     except UnicodeEncodeError:
         raise InvalidArgument(f"the {what} of a server is not valid Unicode: {label[:60]!r}") from None
     if size > LABEL_SIZE_MAX or (not size and what != "rack"):
-        raise InvalidArgument(f"the {what} of a server has {size} bytes; 1 to {LABEL_SIZE_MAX} are allowed")
+        raise InvalidArgument(f"the {what} of a server must be 1 to {LABEL_SIZE_MAX} bytes, got {size}")
 
 
 class StateParts:
-    """Everything that is replicated. Only handlers change it, and only after all their checks."""
+    """All replicated tables. Only command handlers modify them, and only after validating the whole command."""
 
     def __init__(self, trash_keep_ms: int, replication: int) -> None:
-        self.level = LEVEL_FIRST  # what all nodes understand (dfs.feature_level); it never falls
-        self.clock_ms = 0  # the state clock: the latest leader's time seen; it never goes back
-        self.now_us = 0  # the time of a command on files, in microseconds: its own, from LEVEL_ATTRIBUTES on
-        self.born_ms = 0  # the state clock at the first command: no chunk of this state was allocated before
-        self.horizon_ms = 0  # chunks allocated before it can no longer be committed; it never goes back
+        self.level = LEVEL_FIRST  # the cluster's feature level (dfs.feature_level); never decreases
+        self.clock_ms = 0  # the state clock: the highest leader timestamp seen; never decreases
+        self.now_us = 0  # the timestamp that the current command gives to files; unique from LEVEL_ATTRIBUTES on
+        self.born_ms = 0  # creation time: the state clock at the first command of this incarnation
+        self.horizon_ms = 0  # chunks allocated before this time can no longer be committed; never decreases
         self.orphan_grace_ms = ORPHAN_GRACE_MS
         self.trash_keep_ms = trash_keep_ms
         self.replication = replication
@@ -77,10 +77,10 @@ class StateParts:
         self.balance_threshold_ppm = 0
         self.chunks = chunks = ChunkMap()
         self.released = ReleaseQueue()
-        # Nothing in here knows this object: a state that was replaced goes at once, not with the garbage collector.
+        # The callbacks must not capture `self`: without a cycle, reference counting frees a replaced state immediately.
         self.sharing = Sharing(lambda file: chunks.reference_file(file.extents, file.replication), self.released.append)
         self.namespace = Namespace(self.sharing)
-        self.has_links = False  # whether there ever was a symbolic link: most clusters never look for them
+        self.has_links = False  # until a symbolic link exists, path resolution skips looking for links
         self.snapshots = SnapshotTable()
         self.servers = ServerRegistry()
         self.sessions = SessionTable()
@@ -89,85 +89,85 @@ class StateParts:
         self.trash = Trash()
         self.writers = WriterTable()
         self.locks = LockTable()
-        self.moves = MoveLog()  # the only thing here that is not dumped
+        self.moves = MoveLog()  # the only table that is not checkpointed
 
     def tick(self, now_ms: int) -> None:
-        """Take the time of a command in.
+        """Advance the state clock and the orphan horizon to a command's timestamp.
 
-        The horizon is what makes deleting orphans safe: a leader calls a replica an orphan only when its chunk was
-        allocated before the horizon of the state it knows, and no command after that state can commit such a chunk.
+        The horizon makes orphan deletion safe. A leader treats a replica as an orphan only if its chunk was allocated
+        before the horizon of the state that it has applied, and no later command can commit such a chunk.
         """
         self.clock_ms = max(self.clock_ms, now_ms)
         self.born_ms = self.born_ms or self.clock_ms
         self.horizon_ms = max(self.horizon_ms, self.clock_ms - self.orphan_grace_ms)
 
     def begin_change(self) -> None:
-        """Draw the time that the next change gives to files: a later one for each, so that `make` can tell them apart.
+        """Choose the file timestamp for the next command. Timestamps strictly increase, so `make` can order changes.
 
-        On the first level it has whole milliseconds, and may be that of the change before.
+        At feature level 1, timestamps are whole milliseconds and may repeat.
         """
         later_us = self.now_us + (self.level >= LEVEL_ATTRIBUTES)
         self.now_us = time_us(self.clock_ms, max(0, later_us - self.clock_ms * 1000))
 
     def changed_us(self, mtime_us: int) -> int:
-        """Return the change time of a node that has this modification time now; the first level knows only that."""
+        """Return the ctime for a node that is changed now. Feature level 1 has no ctime and uses `mtime_us`."""
         return self.now_us if self.level >= LEVEL_ATTRIBUTES else mtime_us
 
     def is_given_up(self, handle: ChunkHandle) -> bool:
-        """Whether an unknown chunk names a writer that can no longer commit it. Once true, it stays so."""
+        """Whether an uncommitted chunk was abandoned and can never be committed. Once true, this stays true."""
         return self.level >= LEVEL_WRITERS and self.writers.is_given_up(handle)
 
     def raise_level(self, level: int) -> None:
-        """Begin to behave as programs of this level do."""
+        """Enable the behaviour of a feature level. A lower level than the current one is ignored."""
         self.level = self.sessions.level = max(self.level, level)
 
     def find(self, path: str) -> Node:
-        """Return the node at a path, to look at it, also in a snapshot; raise `NotFound` and its like."""
-        cut = split_snapshot(path) if SNAPSHOTS_MARK in path else None
-        if cut is None:
+        """Return the node at a live or snapshot path, for reading only; raise `NotFound` or another lookup error."""
+        in_snapshot = split_snapshot(path) if SNAPSHOTS_MARK in path else None
+        if in_snapshot is None:
             return self.namespace.find(path)
-        directory, inner = cut
+        directory, inner = in_snapshot
         if isinstance(self.namespace.find(directory), File):
             raise NotADirectory(f"{shown(path)}: {shown(directory)} is a file; only directories have snapshots")
         return self.snapshots.find(directory, inner, path)
 
-    def require_room(self, nodes: int, stored_size: int, place: Place, *, is_inside: bool = False) -> None:
-        """Raise `QuotaExceeded` or `LimitExceeded` unless so much more may be at a place (`is_inside`: in it)."""
+    def require_room(self, nodes: int, stored_size: int, resolved: ResolvedPath, *, is_inside: bool = False) -> None:
+        """Raise `QuotaExceeded` or `LimitExceeded` unless this growth fits at a path (inside it, if `is_inside`)."""
         if self.quotas:
-            self.quotas.check((Growth(place, nodes, stored_size, is_inside),))
+            self.quotas.check((Growth(resolved, nodes, stored_size, is_inside),))
         self.require_total(nodes, stored_size)
 
     def require_total(self, nodes: int, stored_size: int) -> None:
-        """Raise `LimitExceeded` unless the whole tree may grow by this much."""
+        """Raise `LimitExceeded` if this growth would exceed the file system's global limits."""
         root = self.namespace.root
         if nodes and root.file_count + root.directory_count + self.trash.node_count + nodes > NODES_MAX:
             raise LimitExceeded(
-                f"the file system and its trash hold {NODES_MAX} files and directories, the most they can; "
+                f"the file system would exceed its limit of {NODES_MAX} files and directories, including the trash; "
                 "delete some files and empty the trash"
             )
         if stored_size > 0 and root.stored_size + self.trash.size + stored_size > SIZE_TOTAL_MAX:
             raise LimitExceeded(
-                f"the file system would hold more than {SIZE_TOTAL_MAX} bytes with its copies and trash; "
+                f"the file system would exceed its limit of {SIZE_TOTAL_MAX} bytes, including replicas and the trash; "
                 "delete some files and empty the trash"
             )
 
     def forget_directory(self, path: str, node: Node) -> None:
-        """Forget the quotas of a directory that leaves the tree, and of those in it."""
+        """Drop the quotas at and below a directory that is being removed."""
         if self.quotas and isinstance(node, Directory):
             self.quotas.drop(path)
 
     def require_no_snapshots(self, path: str, verb: str) -> None:
-        """Raise `HasSnapshots` when a directory with snapshots is at a path or below it."""
+        """Raise `HasSnapshots` if any directory at or below `path` has snapshots."""
         first = self.snapshots.first_below(path)
         if first is not None:
             raise HasSnapshots(
-                f"{shown(path)} cannot be {verb}: {shown(first)} has snapshots, which would go with it; remove them "
-                "first: `dfs snapshot ls`, `dfs snapshot rm`"
+                f"{shown(path)} cannot be {verb}: {shown(first)} has snapshots; list them with `dfs snapshot ls` and "
+                "remove them with `dfs snapshot rm`"
             )
 
     def step(self) -> None:
-        """Go on with what commands began and left to be done in bounded steps."""
-        if self.sharing.separations:
+        """Do one bounded step of the pending incremental copies and releases."""
+        if self.sharing.pending_copies:
             self.sharing.step()
         if self.released:
             self.released.step(self.chunks, self.clock_ms, self.sharing.leave)
@@ -177,43 +177,43 @@ class StateParts:
         return bool(self.released) or self.sharing.is_pending
 
     def release(self, node: Node) -> None:
-        """Give up a detached subtree: its chunks are dereferenced in bounded steps, the first after this command."""
+        """Queue a detached subtree for release. Its chunks are dereferenced in steps, starting after this command."""
         self.released.append(node)
 
     def release_trash(self, trash_ids: list[int]) -> int:
-        """Release these trash entries; return the bytes (logical) they hold."""
+        """Release these trash entries; return their logical size in bytes."""
         size = 0
         for entry in self.trash.remove(trash_ids):
             size += entry.node.size
             self.release(entry.node)
         return size
 
-    def take_apart(self) -> Iterator[None]:
-        """Free a state that was replaced, in steps of about a millisecond; it is useless from the first one on.
+    def free_in_steps(self) -> Iterator[None]:
+        """Free a replaced state in steps of about 1 ms. The state is unusable after the first step.
 
-        A table that several directories share is empty when the second of them is met.
+        A shared entry table is already empty when the walk reaches it for the second time.
         """
-        yield from self.chunks.take_apart()
+        yield from self.chunks.free_in_steps()
         stack = [self.namespace.root, *(entry.node for _, entry in self.trash.items()), *self.released]
-        stack.extend(shelf.content for _, shelf in self.snapshots.shelves())
-        stack.extend(separation.made for separation in self.sharing.separations.values())
+        stack.extend(snapshot_dir.content for _, snapshot_dir in self.snapshots.snapshot_dirs())
+        stack.extend(pending.made for pending in self.sharing.pending_copies.values())
         self.namespace.root, self.trash, self.released = Directory(1, 0, 0), Trash(), ReleaseQueue()
         self.snapshots = SnapshotTable()
-        budget = TAKEN_APART_STEP
+        budget = FREE_STEP_MAX
         while stack:
             node = stack.pop()
             budget -= 1
             if isinstance(node, Directory):
-                for block in node.entries.take_apart():
+                for block in node.entries.free_in_steps():
                     stack.extend(child for child in block if isinstance(child, Directory))
                     budget -= len(block)
                     if budget <= 0:
-                        budget = TAKEN_APART_STEP
+                        budget = FREE_STEP_MAX
                         yield
 
 
 def check_invariants(parts: StateParts) -> None:
-    """Raise AssertionError with the story unless all parts agree with themselves and with each other."""
+    """Raise AssertionError unless each table is consistent, both internally and with the others."""
     seen: Contents = {}
     next_id = parts.namespace.next_id
     check_tree(parts.namespace.root, next_id, seen)
@@ -223,9 +223,9 @@ def check_invariants(parts: StateParts) -> None:
             check_file(f"trash {trash_id}", entry.node, next_id, seen)
         else:
             check_tree(entry.node, next_id, seen, f"trash {trash_id}")
-    for path, shelf in parts.snapshots.shelves():
+    for path, snapshot_dir in parts.snapshots.snapshot_dirs():
         assert isinstance(parts.namespace.find(path), Directory), f"{path} has snapshots but is a file"
-        check_tree(shelf.content, next_id, seen, f"{path}/.snapshot")
+        check_tree(snapshot_dir.content, next_id, seen, f"{path}/.snapshot")
     for path, quota in sorted(parts.quotas.items()):
         assert isinstance(parts.namespace.find(path), Directory), f"{path} has a quota but is a file"
         assert min(quota) >= 0, f"{path} has the quota {quota}"
@@ -234,14 +234,14 @@ def check_invariants(parts: StateParts) -> None:
     parts.snapshots.check_invariants()
     parts.sessions.check_invariants()
     parts.locks.check_invariants()
-    for separation in parts.sharing.separations.values():
-        assert separation.table.sharers > 1, "a table is being copied that nobody shares"
-        names = [name for name, _ in separation.made.entries.items()]
-        assert names == [name for name, _ in separation.table.items()][: len(names)], "a copy is not what is copied"
+    for pending in parts.sharing.pending_copies.values():
+        assert pending.table.sharers > 1, "an unshared entry table is being copied"
+        names = [name for name, _ in pending.made.entries.items()]
+        assert names == [name for name, _ in pending.table.items()][: len(names)], "a copy differs from its source"
     parts.tails.check_invariants()
     for tail in parts.tails.all():
         assert isinstance(parts.namespace.look(tail.path).node, File), f"the tail of {tail.path} belongs to no file"
-        assert tail.handle not in parts.chunks, f"the tail of {tail.path} is a sealed chunk, too"
+        assert tail.handle not in parts.chunks, f"the open tail of {tail.path} is also in the chunk map"
     _check_chunks(parts)
 
 
@@ -249,7 +249,7 @@ def _check_chunks(parts: StateParts) -> None:
     expected: dict[ChunkHandle, dict[int, int]] = {}
     trashed = (entry.node for _, entry in parts.trash.items())
     snapshots = (root for _, _, _, root in parts.snapshots.roots())
-    copies = (separation.made for separation in parts.sharing.separations.values())
+    copies = (pending.made for pending in parts.sharing.pending_copies.values())
     for file in _files_once([parts.namespace.root, *trashed, *snapshots, *copies, *parts.released]):
         _check_content(parts, file)
         for handle in extents.handles(file.extents):
@@ -263,7 +263,7 @@ def _check_chunks(parts: StateParts) -> None:
 
 
 def _files_once(trees: Iterable[Node]) -> Iterator[File]:
-    """Yield all files, those of a shared table once; raise AssertionError unless tables count their sharers right."""
+    """Yield all files, visiting each shared table once, and assert that each table's `sharers` count is correct."""
     tables: dict[int, tuple[EntryTable[Node], int]] = {}
     stack = list(trees)
     while stack:
@@ -276,11 +276,11 @@ def _files_once(trees: Iterable[Node]) -> Iterator[File]:
         if not count:
             stack.extend(node.entries.nodes())
     for table, count in tables.values():
-        assert table.sharers == count, f"a table counts {table.sharers} sharers, {count} directories have it"
+        assert table.sharers == count, f"a table counts {table.sharers} sharers, but {count} directories use it"
 
 
 def _check_content(parts: StateParts, file: File) -> None:
-    """The extents lie in their chunks and add up to the file's size."""
+    """Assert that a file's extents lie within their chunks and add up to its size."""
     _, found = extents.window(file.extents, file.size, 0, extents.EXTENTS_MAX)
     total = 0
     for handle, offset, length in found:
@@ -290,5 +290,5 @@ def _check_content(parts: StateParts, file: File) -> None:
             continue
         chunk = parts.chunks.view(handle)
         assert chunk is not None, f"inode {file.inode} uses unknown chunk {handle.hex()}"
-        assert 0 <= offset < offset + length <= chunk.length, f"inode {file.inode}: an extent leaves its chunk"
+        assert 0 <= offset < offset + length <= chunk.length, f"inode {file.inode}: an extent is not within its chunk"
     assert total == file.size, f"inode {file.inode}: size {file.size}, its extents add up to {total}"

@@ -1,8 +1,8 @@
-"""Quotas of directories: how many names and how many stored bytes may be below each.
+"""Directory quotas on the number of names and on stored bytes.
 
-Names are files and directories, the directory itself not counted. Bytes are stored bytes: size times replication, as
-HDFS counts them. What is live counts; what is in the trash or in snapshots does not. What an open tail may still take
-is reserved for it, so that sealing it, which must not fail, never passes a quota.
+The name quota counts the files and directories below a directory, excluding the directory itself. The space quota
+counts size times replication factor, as in HDFS. Data in the trash or in snapshots does not count. The maximum size of
+an open tail chunk is reserved in advance, because sealing the chunk must not fail and must not exceed a quota.
 """
 
 from __future__ import annotations
@@ -11,28 +11,29 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from dfs.errors import QuotaExceeded
-from dfs.master.state.namespace import Place, shown
+from dfs.formatting import shell_quote
+from dfs.master.state.namespace import ResolvedPath, shown
 from dfs.master.state.nodes import Directory
 from dfs.net.parts import QuotaStatus
 from dfs.paths import is_below, join
 
-QUOTAS_MAX = 10_000  # directories that have one
+QUOTAS_MAX = 10_000  # directories with a quota
 
 
 class Quota(NamedTuple):
-    """Limits; 0 = none."""
+    """The limits of one directory; 0 means unlimited."""
 
     names: int
     stored_size: int
 
 
 class Growth(NamedTuple):
-    """What a command adds below the directories on the way to a place (negative: takes away).
+    """The usage that a command adds to each ancestor of a path. Negative values reduce usage.
 
-    `is_inside`: it is added in the directory at the place, which counts it, too.
+    With `is_inside`, the usage also counts towards the directory at the path itself.
     """
 
-    place: Place
+    resolved: ResolvedPath
     names: int
     stored_size: int
     is_inside: bool = False
@@ -42,20 +43,20 @@ class QuotaTable(dict[str, Quota]):
     """Quotas by the path of their directory."""
 
     def __init__(self, reserved: Callable[[str], int]) -> None:
-        """`reserved`: stored bytes that open tails at a path or below it may come to."""
+        """Create an empty table. `reserved(path)` returns the stored bytes reserved for tails at or below a path."""
         super().__init__()
         self._reserved = reserved
 
     def paths_below(self, path: str) -> list[str]:
-        """Return the directories with a quota that are `path` or lie in it, by path."""
+        """Return the sorted paths of the quotas at or below `path`."""
         return sorted(known for known in self if is_below(known, path))
 
     def paths_above(self, path: str) -> list[str]:
-        """Return the directories with a quota that are `path` or that it lies in, by path."""
+        """Return the sorted paths of the quotas at or above `path`."""
         return sorted(known for known in self if is_below(path, known))
 
     def check(self, growths: Sequence[Growth]) -> None:
-        """Raise `QuotaExceeded` unless all growths of one command together fit every quota on their ways."""
+        """Raise `QuotaExceeded` if the net growth of one command exceeds any quota that it affects."""
         if not self:
             return
         sums: dict[str, tuple[Directory, int, int]] = {}
@@ -67,14 +68,14 @@ class QuotaTable(dict[str, Quota]):
             self.check_directory(path, directory, names, stored_size)
 
     def check_directory(self, path: str, directory: Directory, names: int, stored_size: int) -> None:
-        """Raise `QuotaExceeded` unless so much more may be below the directory at `path`, by its own quota alone."""
+        """Raise `QuotaExceeded` if this growth exceeds the quota of `directory`. Ancestors are not checked."""
         quota = self[path]
         used = directory.file_count + directory.directory_count
         if names > 0 and 0 < quota.names < used + names:
             raise QuotaExceeded(
-                f"the quota of {shown(path)} is {quota.names} files and directories; {used} are there, {names} more "
-                "are wanted. Remove some (what is in the trash does not count), or have the quota raised: "
-                f"dfs quota set --names N {shown(path)}",
+                f"the quota of {shown(path)} is {quota.names} files and directories; {used} are used, {names} more "
+                "are needed. Remove some (the trash does not count), or raise the quota: "
+                f"dfs quota set --names N {shell_quote(path)}",
                 directory=path,
             )
         used, reserved = directory.stored_size, self._reserved(path)
@@ -82,18 +83,18 @@ class QuotaTable(dict[str, Quota]):
             kept = f", {reserved} are kept for records being appended" if reserved else ""
             raise QuotaExceeded(
                 f"the quota of {shown(path)} is {quota.stored_size} bytes with all replicas; {used} are used{kept}, "
-                f"{stored_size} more are wanted. Remove some files (what is in the trash does not count), or have the "
-                f"quota raised: dfs quota set --bytes SIZE {shown(path)}",
+                f"{stored_size} more are needed. Remove some files (the trash does not count), or raise the quota: "
+                f"dfs quota set --bytes SIZE {shell_quote(path)}",
                 directory=path,
             )
 
-    def room(self, place: Place) -> tuple[int, str]:
-        """Return the least number of stored bytes that the quotas on the way to a place leave, and where that is.
+    def room(self, resolved: ResolvedPath) -> tuple[int, str]:
+        """Return the stored bytes left under the tightest space quota above a path, and that quota's directory.
 
-        Without any quota of bytes the place is "".
+        The directory is "" if no space quota applies.
         """
         least, where = 0, ""
-        for path, directory in self._limited(Growth(place, 0, 0)):
+        for path, directory in self._limited(Growth(resolved, 0, 0)):
             limit = self[path].stored_size
             left = max(0, limit - directory.stored_size - self._reserved(path))
             if limit and (not where or left < least):
@@ -101,30 +102,30 @@ class QuotaTable(dict[str, Quota]):
         return least, where
 
     def _limited(self, growth: Growth) -> Iterator[tuple[str, Directory]]:
-        """Yield the directories with a quota on the way to a growth."""
-        place, path = growth.place, "/"
-        names = place.path[1:].split("/")
-        for index, directory in enumerate(place.chain):
+        """Yield (path, directory) for each directory with a quota that a growth counts towards."""
+        resolved, path = growth.resolved, "/"
+        names = resolved.path[1:].split("/")
+        for index, directory in enumerate(resolved.chain):
             if path in self:
                 yield path, directory
             path = join(path, names[index])
-        if growth.is_inside and path in self and isinstance(place.node, Directory):
-            yield path, place.node
+        if growth.is_inside and path in self and isinstance(resolved.node, Directory):
+            yield path, resolved.node
 
     def set(self, path: str, quota: Quota) -> None:
-        """Set the limits of a directory; without any it has no quota."""
+        """Set a directory's quota, or remove it if both limits are 0."""
         if quota == (0, 0):
             self.pop(path, None)
         else:
             self[path] = quota
 
     def drop(self, path: str) -> None:
-        """Forget the quotas of a directory that goes, and those in it."""
+        """Remove the quotas at and below `path`."""
         for known in self.paths_below(path):
             del self[known]
 
     def rename(self, source: str, target: str) -> None:
-        """Follow a directory that was renamed."""
+        """Move the quotas at and below a renamed directory to their new paths."""
         for path in self.paths_below(source):
             self[target + path[len(source) :]] = self.pop(path)
 

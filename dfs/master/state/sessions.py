@@ -1,12 +1,13 @@
-"""What makes calls happen once: client sessions, and writers whose uncommitted chunks can no longer be committed.
+"""Client sessions, which make retried calls idempotent, and the writer table, which fences abandoned writes.
 
-A resent call returns the result that its session keeps, instead of happening twice.
+A session stores the result of each call until the client acknowledges it. A retry receives the stored result.
 
-A handle names its writer, and the *life* of the state in which it was allocated (dfs.ids). Masters that lost their
-disks, or began with an import, have another life: they give up none of the chunks from before. What a writer was
-allocated before its *floor* can never be committed again, so its replicas may be deleted. The floor of a writer that is
-not listed is the horizon of all writers. No command lowers the floor of anybody: what was given up once stays so,
-whoever leads.
+A chunk handle encodes its writer and the incarnation of the state that allocated it (`life`; see dfs.ids). Masters that
+lost their disks or started from an import have a new incarnation, and never abandon chunks of an earlier one.
+
+Each writer has a *floor*, a timestamp. Chunks allocated to the writer before its floor can never be committed, so their
+replicas may be deleted. A writer without an entry has the common horizon as its floor. No command lowers a floor, so an
+abandoned chunk stays abandoned across leader changes.
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writ
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 
-SESSIONS_MAX = 100_000  # about 700 bytes each; a command line call is a session
-IDLE_KEPT_MS = 20 * 60 * 1000  # a full table gives up sessions idle for longer: clients resend for 10 minutes at most
-RESULTS_SIZE_MAX = 8 * 1024 * 1024  # bytes of unacknowledged results of one session, but for the last one
-_TYPE_SIZE = 2  # bytes of the message number before an encoded result
-_RESULT_SIZE = 512  # what any result is taken for, with its texts
-_FAILURE_SIZE = 512  # likewise what a reply about many files tells of one of them
-_EARLY_FIELDS = 11  # of a FileStatus, before there were attributes
+SESSIONS_MAX = 100_000  # about 700 bytes each; each run of the command line tool is one session
+IDLE_KEPT_MS = 20 * 60 * 1000  # a full table evicts sessions idle this long; clients retry for at most 10 minutes
+RESULTS_SIZE_MAX = 8 * 1024 * 1024  # bytes of unacknowledged results per session; the last result may exceed it
+_TYPE_SIZE = 2  # bytes of the type code that precedes an encoded result
+_RESULT_SIZE = 512  # nominal bytes per result
+_FAILURE_SIZE = 512  # nominal bytes per failed file in a CommitManyReply
+_LEVEL_1_FIELDS = 11  # fields of a FileStatus at feature level 1
 _MANY = m.CommitManyReply.type_code.to_bytes(_TYPE_SIZE, "big")
 
 
 @dataclass(slots=True, eq=False)
 class Session:
-    """One client's calls. `results`: sequence to encoded reply, none below `first_unacked`."""
+    """One client's session. `results` maps each sequence number from `first_unacked` on to its encoded reply."""
 
     first_unacked: int
     last_used_ms: int
@@ -43,59 +44,60 @@ class Session:
 
 
 class SessionTable(OrderedDict[SessionId, Session]):
-    """Sessions in the order of their last use, oldest first."""
+    """Client sessions, least recently used first."""
 
     def __init__(self, sessions_max: int = SESSIONS_MAX) -> None:
         super().__init__()
-        self.level = LEVEL_FIRST  # of the state
+        self.level = LEVEL_FIRST  # the state's feature level
         self._sessions_max = sessions_max
 
     def begin(self, call: CallId, now_ms: int) -> m.Message | None:
-        """Open a call: return its result when it was applied before, None when it is to be applied now.
+        """Start a call: return the stored result if the call is a retry, or None if it must be applied.
 
-        A session begins with sequence 1. Errors raised here are not results: nothing was applied, and the same call may
-        be sent again.
+        A new session must start with sequence number 1. An error raised here is not stored as the call's result:
+        nothing was applied, and the client may send the same call again.
         """
         if len(call.session) != ID_SIZE or not 1 <= call.first_unacked <= call.sequence:
             raise InvalidArgument(
-                f"call {call.sequence} (first unacknowledged {call.first_unacked}) of session "
-                f"{id_text(call.session)[:64]} is not possible: ids have {ID_SIZE} bytes, sequences start at 1"
+                f"invalid call ID (session {id_text(call.session)[:64]}, sequence {call.sequence}, first "
+                f"unacknowledged {call.first_unacked}): the session ID must be {ID_SIZE} bytes, and the first "
+                "unacknowledged number must be between 1 and the sequence number"
             )
         session = self.get(call.session)
         if session is None:
             session = self._open(call, now_ms)
         elif call.sequence < session.first_unacked:
             raise SessionExpired(
-                f"call {call.sequence} of session {id_text(call.session)} was acknowledged before "
-                f"(first unacknowledged: {session.first_unacked}); its result is gone"
+                f"call {call.sequence} of session {id_text(call.session)} was already acknowledged "
+                f"(first unacknowledged: {session.first_unacked}), so its result has been discarded"
             )
         self.move_to_end(call.session)
         session.last_used_ms = now_ms
         known = session.results.get(call.sequence)
-        if known is None and call.sequence > call.first_unacked:  # the oldest one always has a place
-            _require_place(session, call, _size_of if self.level > LEVEL_FIRST else len)
+        if known is None and call.sequence > call.first_unacked:  # the oldest outstanding call is never refused
+            _require_capacity(session, call, _size_of if self.level > LEVEL_FIRST else len)
         _acknowledge(session, call.first_unacked)
         return None if known is None else _decode_result(known)
 
     def _open(self, call: CallId, now_ms: int) -> Session:
         if call.sequence != 1:
             raise SessionExpired(
-                f"session {id_text(call.session)} is not known (idle too long?); check what its last call did, "
-                "then begin a new session"
+                f"session {id_text(call.session)} is unknown and may have expired; check whether its last call took "
+                "effect, then start a new session"
             )
         if len(self) >= self._sessions_max:
             self.expire(IDLE_KEPT_MS, 1, now_ms)
         if len(self) >= self._sessions_max:
             raise Overloaded(
-                f"the masters hold {self._sessions_max} client sessions, the most they allow; idle ones expire by "
-                "themselves: try again later, and let programs share one client"
+                f"the masters have reached their limit of {self._sessions_max} client sessions; retry after idle "
+                "sessions have expired, and reuse one client per program"
             )
         session = self[call.session] = Session(1, now_ms, {})
         return session
 
     def finish(self, call: CallId, result: m.Message) -> m.Message:
-        """Keep the result of a call that `begin` opened; return it as a repetition of the call will get it."""
-        early = _early_status(result) if self.level < LEVEL_ATTRIBUTES and isinstance(result, m.StatReply) else None
+        """Store the result of a call started with `begin`; return it exactly as a retry would receive it."""
+        early = _level_1_status(result) if self.level < LEVEL_ATTRIBUTES and isinstance(result, m.StatReply) else None
         self[call.session].results[call.sequence] = encode_result(result) if early is None else early
         return result if early is None else _decode_result(early)
 
@@ -104,13 +106,13 @@ class SessionTable(OrderedDict[SessionId, Session]):
         return oldest is not None and now_ms - oldest.last_used_ms >= idle_ms
 
     def expire(self, idle_ms: int, limit: int, now_ms: int) -> None:
-        """Drop at most `limit` sessions unused for `idle_ms`, those unused longest first."""
+        """Drop up to `limit` sessions that have been idle for `idle_ms`, least recently used first."""
         while limit > 0 and self.has_idle(idle_ms, now_ms):
             self.popitem(last=False)
             limit -= 1
 
     def check_invariants(self) -> None:
-        assert len(self) <= self._sessions_max, f"{len(self)} sessions are kept"
+        assert len(self) <= self._sessions_max, f"{len(self)} sessions exceed the limit"
         times = [session.last_used_ms for session in self.values()]
         assert times == sorted(times), "sessions are not in the order of their last use"
         for session_id, session in self.items():
@@ -120,36 +122,37 @@ class SessionTable(OrderedDict[SessionId, Session]):
             assert all(low <= sequence < high for sequence in session.results), f"{text} keeps acknowledged results"
 
 
-def _require_place(session: Session, call: CallId, size_of: Callable[[bytes], int]) -> None:
-    """Raise `Overloaded` when too much is kept for the calls that are not acknowledged; never for the oldest of them.
+def _require_capacity(session: Session, call: CallId, size_of: Callable[[bytes], int]) -> None:
+    """Apply backpressure: raise `Overloaded` if a session has too many or too large unacknowledged results.
 
-    The others can only be acknowledged after that one. `size_of`: of an encoded result.
+    The oldest outstanding call is exempt, because the others can only be acknowledged after it. `size_of` measures an
+    encoded result.
     """
     first = max(session.first_unacked, call.first_unacked)
     if call.sequence - first >= m.OUTSTANDING_CALLS_MAX:
         raise Overloaded(
-            f"session {id_text(call.session)} has {m.OUTSTANDING_CALLS_MAX} unacknowledged calls; wait for some"
+            f"session {id_text(call.session)} has {m.OUTSTANDING_CALLS_MAX} unacknowledged calls; wait for replies"
         )
     size = sum(size_of(result) for sequence, result in session.results.items() if sequence >= first)
     if call.sequence > first and size >= RESULTS_SIZE_MAX:
         raise Overloaded(
-            f"session {id_text(call.session)} has {size} bytes of unacknowledged results, over {RESULTS_SIZE_MAX}; "
-            "wait for some"
+            f"session {id_text(call.session)} has {size} bytes of unacknowledged results, the limit is "
+            f"{RESULTS_SIZE_MAX}; wait for replies"
         )
 
 
 def _size_of(result: bytes) -> int:
-    """Return about the size of a result: the same on all masters, whatever texts and fields their programs give it.
+    """Return the nominal size of a result, which does not depend on a release's error text or reply fields.
 
-    The first level counts bytes, so the texts of errors must not change before it is left.
+    Feature level 1 uses the real size instead, so its error text is frozen (dfs.master.state.level1_errors).
     """
     reply = _decode_result(result) if result.startswith(_MANY) else None
     return _RESULT_SIZE + (_FAILURE_SIZE * len(reply.failures) if isinstance(reply, m.CommitManyReply) else 0)
 
 
-def _early_status(reply: m.StatReply) -> bytes:
-    """Return the encoded status as masters without attributes keep it."""
-    fields = msgspec.structs.astuple(reply.status)[:_EARLY_FIELDS]
+def _level_1_status(reply: m.StatReply) -> bytes:
+    """Encode a `StatReply` in its feature level 1 form, without the attribute fields."""
+    fields = msgspec.structs.astuple(reply.status)[:_LEVEL_1_FIELDS]
     return reply.type_code.to_bytes(_TYPE_SIZE, "big") + msgspec.msgpack.encode((fields, reply.is_open))
 
 
@@ -162,7 +165,7 @@ def _decode_result(data: bytes) -> m.Message:
 
 
 def _acknowledge(session: Session, first_unacked: int) -> None:
-    """Forget results below `first_unacked`."""
+    """Discard the results with sequence numbers below `first_unacked`."""
     if first_unacked <= session.first_unacked:
         return
     if first_unacked - session.first_unacked <= len(session.results):
@@ -174,17 +177,17 @@ def _acknowledge(session: Session, first_unacked: int) -> None:
     session.first_unacked = first_unacked
 
 
-WRITERS_MAX = 10_000  # listed: with puts that have gone on for minutes, or were given up some minutes ago
-EVERYBODY = 0  # the number under which the common horizon stands in a dump; no writer has it
-MARK_MAX = 0xFFFFFFFF  # of writers and lives
+WRITERS_MAX = 10_000  # table entries; only writers with a minutes-long upload or a recently abandoned one have one
+ALL_WRITERS = 0  # reserved writer ID under which a checkpoint stores the common horizon
+WRITER_ID_MAX = 0xFFFFFFFF  # highest writer ID and incarnation ID
 
 
 class WriterTable:
-    """The floors of writers (milliseconds since 1970, as handles have them)."""
+    """The floor of each writer, in milliseconds since 1970, like the allocation time in a chunk handle."""
 
     def __init__(self) -> None:
-        self.life = 0  # drawn by the first leader that can; 0: no handle names its writer yet
-        self.is_imported = False  # this life began with an import
+        self.life = 0  # incarnation ID, assigned by the first leader at LEVEL_WRITERS; 0: handles have no writer ID yet
+        self.is_imported = False  # whether this incarnation started from an import
         self.horizon_ms = 0
         self._floors_ms: dict[int, int] = {}
 
@@ -192,18 +195,18 @@ class WriterTable:
         return len(self._floors_ms)
 
     def is_given_up(self, handle: ChunkHandle) -> bool:
-        """Whether a chunk names its writer, and that one can no longer commit it."""
+        """Whether the handle has a writer ID and was allocated before that writer's floor."""
         writer = writer_of(handle, self.life)
         return writer is not None and allocated_ms(handle) < self._floors_ms.get(writer, self.horizon_ms)
 
     def give_up(self, writers: Iterable[int], now_ms: int) -> None:
-        """Give up all that these writers were allocated until now; without room for one, its silence will do it."""
+        """Abandon all chunks allocated to these writers so far. If the table is full, `advance` does so later."""
         for writer in writers:
             if writer in self._floors_ms or len(self._floors_ms) < WRITERS_MAX:
                 self._floors_ms[writer] = now_ms + 1
 
     def advance(self, horizon_ms: int, living: Iterable[int]) -> None:
-        """Give up what was allocated before `horizon_ms` to all but the `living`, whose floors stay as they are."""
+        """Abandon chunks allocated before `horizon_ms`, except for the `living` writers, which keep their floors."""
         if horizon_ms <= self.horizon_ms:
             return
         before, floors_ms = self.horizon_ms, self._floors_ms
@@ -212,17 +215,17 @@ class WriterTable:
         self.horizon_ms, self._floors_ms = horizon_ms, kept
 
     def has_stale(self, horizon_ms: int, living: Collection[int]) -> bool:
-        """Whether `advance` would forget a writer."""
+        """Whether `advance` with these arguments would remove an entry."""
         return any(floor_ms <= horizon_ms and writer not in living for writer, floor_ms in self._floors_ms.items())
 
     def rows(self) -> Iterator[tuple[int, int, int, bool]]:
-        """Yield what `restore` takes, the horizon first; nothing before the first life, but of an import."""
+        """Yield the arguments of `restore`, the common horizon first. A table that was never used yields nothing."""
         if self.life or self.horizon_ms or self.is_imported:
-            yield EVERYBODY, self.horizon_ms, self.life, self.is_imported
+            yield ALL_WRITERS, self.horizon_ms, self.life, self.is_imported
             yield from ((writer, floor_ms, 0, False) for writer, floor_ms in self._floors_ms.items())
 
     def restore(self, writer: int, floor_ms: int, life: int, *, is_imported: bool) -> None:
-        if writer == EVERYBODY:
+        if writer == ALL_WRITERS:
             self.horizon_ms, self.life, self.is_imported = floor_ms, life, is_imported
         else:
             self._floors_ms[writer] = floor_ms

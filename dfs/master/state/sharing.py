@@ -1,9 +1,9 @@
-"""Subtrees that belong to several trees at once: how a snapshot costs nothing, and a change copies one directory.
+"""Copy-on-write sharing of subtrees, which makes a snapshot O(1) and defers copying until a directory changes.
 
-What is shared is the table of entries, with all nodes in it; `EntryTable.sharers` counts the directories that have
-it. Only `Namespace.locate`, on its way from the root, and `own_below` make tables single again: what they return may be
-changed. Sharing is a matter of memory alone: no outcome depends on it, and a dump keeps it. See
-docs/guide/snapshots.md.
+The unit of sharing is a directory's entry table with all its nodes. `EntryTable.sharers` counts the directories that
+use a table. Only `Namespace.locate`, for the directories on a path, and `Sharing.unshare_subtree` unshare tables, and
+only nodes reached through them may be modified. Sharing does not affect the final result of any command, and
+checkpoints preserve it. See docs/guide/snapshots.md.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from dataclasses import dataclass
 from dfs.errors import Overloaded
 from dfs.master.state.nodes import Directory, EntryTable, File, Node
 
-AT_ONCE_MAX = 50_000  # entries of a table that is copied within one command: 35 milliseconds
-STEP_MAX = 10_000  # entries of a larger one that are copied after each command: 20 milliseconds
+IMMEDIATE_COPY_MAX = 50_000  # entries of the largest table that is copied within one command, which takes 35 ms
+STEP_MAX = 10_000  # entries of a larger table that are copied after each command, which takes 20 ms
 
 
 def share(directory: Directory) -> Directory:
-    """Return another directory that is the same as this one, inode, time and all. O(1)."""
+    """Return a clone of a directory, with the same inode and times, that shares its entry table. O(1)."""
     directory.entries.sharers += 1
     return _detached(directory)
 
 
 def _detached(like: Directory) -> Directory:
-    twin = Directory(like.inode, like.mtime_us, like.ctime_us, like.attributes, like.entries)
-    take_totals(twin, like)
-    return twin
+    clone = Directory(like.inode, like.mtime_us, like.ctime_us, like.attributes, like.entries)
+    take_totals(clone, like)
+    return clone
 
 
 def take_totals(directory: Directory, source: Directory) -> None:
@@ -37,9 +37,9 @@ def take_totals(directory: Directory, source: Directory) -> None:
 
 
 def exchange(directory: Directory, source: Directory) -> Directory:
-    """Let a directory share the content of another one; return a detached directory with its content before. O(1).
+    """Make `directory` share the contents of `source`; return a detached directory with the old contents. O(1).
 
-    The totals of the directories above are the caller's.
+    The caller must update the totals of the ancestors.
     """
     before = _detached(directory)
     source.entries.sharers += 1
@@ -50,11 +50,11 @@ def exchange(directory: Directory, source: Directory) -> Directory:
 
 
 @dataclass(slots=True, eq=False)
-class Separation:
-    """A table of its own in the making for one of the directories that share `table`, from its first name on."""
+class IncrementalCopy:
+    """A partial copy of the shared `table`, built in name order, for the next directory that needs its own table."""
 
     table: EntryTable[Node]
-    made: Directory  # a detached directory that holds the new table; its totals mean nothing
+    made: Directory  # a detached directory that holds the copy; its totals are not maintained
 
     @property
     def is_complete(self) -> bool:
@@ -62,77 +62,76 @@ class Separation:
 
 
 class Sharing:
-    """Makes shared tables single. `reference` counts the chunks of a file that comes into being, `release` gives up a
-    subtree."""
+    """Unshares entry tables. `reference` adds chunk references for a cloned file; `release` frees a subtree."""
 
     def __init__(self, reference: Callable[[File], None], release: Callable[[Node], None]) -> None:
         self._reference = reference
         self._release = release
-        self.separations: dict[int, Separation] = {}  # by id of the table, oldest first
+        self.pending_copies: dict[int, IncrementalCopy] = {}  # by id() of the source table, oldest first
 
     @property
     def is_pending(self) -> bool:
-        """Whether the next steps have something to do."""
-        return any(not separation.is_complete for separation in self.separations.values())
+        """Whether an incremental copy is unfinished."""
+        return any(not pending.is_complete for pending in self.pending_copies.values())
 
-    def own(self, directory: Directory) -> None:
-        """Give a directory a table that is its own, with files of its own; its subdirectories stay shared.
+    def unshare(self, directory: Directory) -> None:
+        """Give a directory its own entry table and file nodes. The tables of its subdirectories stay shared.
 
-        A table of more than AT_ONCE_MAX entries is copied in steps: raise `Overloaded` until that is done.
+        A table with over `IMMEDIATE_COPY_MAX` entries is copied incrementally; raise `Overloaded` until that is done.
         """
         table = directory.entries
         if table.sharers == 1:
             return
-        separation = self.separations.get(id(table))
-        if separation is None and len(table) > AT_ONCE_MAX:
-            separation = Separation(table, Directory(directory.inode, directory.mtime_us, directory.mtime_us))
-            self.separations[id(table)] = separation
-        if separation is None:
-            directory.entries = table.mapped(self.twin)
-        elif separation.is_complete:
-            directory.entries = separation.made.entries
-            del self.separations[id(table)]
+        pending = self.pending_copies.get(id(table))
+        if pending is None and len(table) > IMMEDIATE_COPY_MAX:
+            pending = IncrementalCopy(table, Directory(directory.inode, directory.mtime_us, directory.mtime_us))
+            self.pending_copies[id(table)] = pending
+        if pending is None:
+            directory.entries = table.mapped(self.clone)
+        elif pending.is_complete:
+            directory.entries = pending.made.entries
+            del self.pending_copies[id(table)]
         else:
             raise Overloaded(
-                f"a directory of {len(table)} entries changes for the first time since a snapshot, and is being copied "
-                f"({len(separation.made.entries)} are done); try again in a moment"
+                f"a directory with {len(table)} entries is being copied for its first change since a snapshot "
+                f"({len(pending.made.entries)} are done); try again in a moment"
             )
         self.leave(table)
 
-    def own_below(self, node: Node) -> None:
-        """Let a subtree share nothing, O(nodes), at once."""
+    def unshare_subtree(self, node: Node) -> None:
+        """Unshare a whole subtree in one step. O(nodes)."""
         stack = [node]
         while stack:
             node = stack.pop()
             if isinstance(node, Directory):
                 if (table := node.entries).sharers > 1:
-                    node.entries = table.mapped(self.twin)
+                    node.entries = table.mapped(self.clone)
                     self.leave(table)
                 stack.extend(node.entries.nodes())
 
     def leave(self, table: EntryTable[Node]) -> None:
-        """Count a directory less that shares a table. The last one may change it: what was copied of it goes."""
+        """Drop one sharer of a table. If only one remains, discard any incremental copy, which is no longer needed."""
         table.sharers -= 1
-        if table.sharers == 1 and (separation := self.separations.pop(id(table), None)) is not None:
-            self._release(separation.made)
+        if table.sharers == 1 and (pending := self.pending_copies.pop(id(table), None)) is not None:
+            self._release(pending.made)
 
     def step(self) -> None:
-        """Copy at most STEP_MAX entries of the oldest separation that is not complete."""
-        for separation in self.separations.values():
-            if not separation.is_complete:
-                made = separation.made.entries
-                for name, node in separation.table.page(made.last_name(), STEP_MAX)[0]:
-                    made.add(name, self.twin(node))
+        """Copy up to `STEP_MAX` entries for the oldest unfinished incremental copy."""
+        for pending in self.pending_copies.values():
+            if not pending.is_complete:
+                made = pending.made.entries
+                for name, node in pending.table.page(made.last_name(), STEP_MAX)[0]:
+                    made.add(name, self.clone(node))
                 return
 
     def restore(self, table: EntryTable[Node], made: Directory) -> None:
-        """Take in a separation of a dump."""
-        self.separations[id(table)] = Separation(table, made)
+        """Resume an incremental copy from a checkpoint."""
+        self.pending_copies[id(table)] = IncrementalCopy(table, made)
 
-    def twin(self, node: Node) -> Node:
-        """Return what stands in one tree, for another one."""
+    def clone(self, node: Node) -> Node:
+        """Clone a node for use in another tree. A directory shares its table; a file adds references to its chunks."""
         if isinstance(node, Directory):
             return share(node)
-        made: File = node.__copy__()  # type: ignore[attr-defined]  # what copy.copy calls, at a third of its time
+        made: File = node.__copy__()  # type: ignore[attr-defined]  # three times as fast as copy.copy
         self._reference(made)
         return made

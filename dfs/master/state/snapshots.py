@@ -1,6 +1,6 @@
-"""The snapshots of directories: kept subtrees that no command changes, by the path of their directory.
+"""The snapshot table: read-only subtrees, indexed by the path of the snapshotted directory.
 
-The snapshots of one directory stand in a *shelf*: a directory of its own that is what `DIRECTORY/.snapshot` shows.
+The snapshots of one directory are the entries of its *snapshot directory*, which users see as `DIRECTORY/.snapshot`.
 """
 
 from __future__ import annotations
@@ -14,63 +14,63 @@ from dfs.master.state.nodes import Directory, Node, account
 from dfs.net.parts import SnapshotStatus
 from dfs.paths import is_below
 
-SNAPSHOTS_MAX = 10_000  # in all; each may come to hold a whole tree of nodes of its own
+SNAPSHOTS_MAX = 10_000  # per cluster; in the worst case each one ends up holding a full copy of its tree's metadata
 
 
 @dataclass(slots=True, eq=False)
-class Shelf:
-    """The snapshots of one directory: `content` has their roots by name, `created_ms` when each was made."""
+class SnapshotDirectory:
+    """A `.snapshot` directory. `content` holds the snapshot roots by name, and `created_ms` their creation times."""
 
     content: Directory
     created_ms: dict[str, int] = field(default_factory=dict)
 
 
 class SnapshotTable:
-    """Shelves by the path of their directory; none is empty."""
+    """Snapshot directories, by the path of their parent. Each has at least one snapshot."""
 
     def __init__(self) -> None:
-        self._shelves: dict[str, Shelf] = {}
+        self._snapshot_dirs: dict[str, SnapshotDirectory] = {}
         self.count = 0
         self.size = 0  # bytes of the files in all snapshots
         self.stored_size = 0
 
-    def shelf(self, path: str) -> Shelf | None:
-        return self._shelves.get(path)
+    def snapshot_dir(self, path: str) -> SnapshotDirectory | None:
+        return self._snapshot_dirs.get(path)
 
-    def shelves(self) -> Iterator[tuple[str, Shelf]]:
-        """Yield (path of the directory, shelf) by path."""
-        for path in sorted(self._shelves):
-            yield path, self._shelves[path]
+    def snapshot_dirs(self) -> Iterator[tuple[str, SnapshotDirectory]]:
+        """Yield (parent path, snapshot directory), sorted by path."""
+        for path in sorted(self._snapshot_dirs):
+            yield path, self._snapshot_dirs[path]
 
     def roots(self) -> Iterator[tuple[str, str, int, Directory]]:
-        """Yield (directory, name, created_ms, root) by directory and name."""
-        for path, shelf in self.shelves():
-            for name, root in shelf.content.entries.items():
-                assert isinstance(root, Directory), "a shelf holds directories"
-                yield path, name, shelf.created_ms[name], root
+        """Yield (directory, name, created_ms, root) for each snapshot, sorted by directory and name."""
+        for path, snapshot_dir in self.snapshot_dirs():
+            for name, root in snapshot_dir.content.entries.items():
+                assert isinstance(root, Directory), "a snapshot root is not a directory"
+                yield path, name, snapshot_dir.created_ms[name], root
 
     def get(self, path: str, name: str) -> Directory:
         """Return the root of a snapshot; raise `NotFound`."""
-        shelf = self._shelves.get(path)
-        root = shelf.content.entries.get(name) if shelf is not None else None
+        snapshot_dir = self._snapshot_dirs.get(path)
+        root = snapshot_dir.content.entries.get(name) if snapshot_dir is not None else None
         if not isinstance(root, Directory):
             raise NotFound(f"{shown(path)} has no snapshot {shown(name)}; see `dfs snapshot ls`")
         return root
 
     def find(self, path: str, inner: Sequence[str], shown_path: str) -> Node:
-        """Return what is at `inner` (snapshot name first, () = the shelf) below `path`/.snapshot; raise `NotFound`."""
-        shelf = self._shelves.get(path)
-        if shelf is None:
+        """Return the node at the components `inner` below `path`/.snapshot; raise `NotFound` or `NotADirectory`."""
+        snapshot_dir = self._snapshot_dirs.get(path)
+        if snapshot_dir is None:
             raise NotFound(f"{shown(shown_path)} does not exist: {shown(path)} has no snapshots")
-        return descend(shelf.content, inner, shown_path)
+        return descend(snapshot_dir.content, inner, shown_path)
 
     def first_below(self, path: str, *, itself: bool = True) -> str | None:
-        """Return the first directory with snapshots that is `path` (if `itself`) or lies in it."""
-        found = (known for known in self._shelves if is_below(known, path) and (itself or known != path))
-        return min(found, default=None) if self._shelves else None
+        """Return the first path below `path` that has snapshots. `path` is included if `itself` is true."""
+        found = (known for known in self._snapshot_dirs if is_below(known, path) and (itself or known != path))
+        return min(found, default=None) if self._snapshot_dirs else None
 
     def page(self, path: str, after: tuple[str, str], limit: int) -> tuple[tuple[SnapshotStatus, ...], bool]:
-        """Return at most `limit` snapshots of directories that are `path` or in it, after the pair `after`."""
+        """Return up to `limit` snapshots at or below `path` that sort after `after`, and whether more follow."""
         found: list[SnapshotStatus] = []
         for directory, name, _, _ in self.roots():
             if is_below(directory, path) and (directory, name) > after:
@@ -81,37 +81,37 @@ class SnapshotTable:
 
     def status(self, path: str, name: str) -> SnapshotStatus:
         root = self.get(path, name)
-        created_ms = self._shelves[path].created_ms[name]
+        created_ms = self._snapshot_dirs[path].created_ms[name]
         return SnapshotStatus(
             path, name, created_ms, root.file_count, root.directory_count, root.size, root.stored_size
         )
 
     # --- changes
 
-    def open_shelf(self, path: str, inode: int, now_ms: int) -> Shelf:
-        """Make a shelf for a directory that has none; it must get a snapshot in the same command."""
-        shelf = self._shelves[path] = Shelf(Directory(inode, now_ms * 1000, now_ms * 1000))
-        return shelf
+    def create_snapshot_dir(self, path: str, inode: int, now_ms: int) -> SnapshotDirectory:
+        """Create the snapshot directory of `path`. The same command must add a snapshot to it."""
+        snapshot_dir = self._snapshot_dirs[path] = SnapshotDirectory(Directory(inode, now_ms * 1000, now_ms * 1000))
+        return snapshot_dir
 
     def add(self, path: str, name: str, root: Directory, created_ms: int) -> None:
-        """Put a snapshot on the shelf of a directory."""
-        shelf = self._shelves[path]
-        shelf.content.entries.add(name, root)
-        account((shelf.content,), root, 1)
-        shelf.content.stretch(name, root)
-        shelf.created_ms[name] = created_ms
-        shelf.content.entries_changed(created_ms * 1000)
+        """Add a snapshot to the existing snapshot directory of `path`."""
+        snapshot_dir = self._snapshot_dirs[path]
+        snapshot_dir.content.entries.add(name, root)
+        account((snapshot_dir.content,), root, 1)
+        snapshot_dir.content.extend_bounds(name, root)
+        snapshot_dir.created_ms[name] = created_ms
+        snapshot_dir.content.entries_changed(created_ms * 1000)
         self._count(root, 1)
 
     def remove(self, path: str, name: str, now_ms: int) -> Directory:
-        """Take a snapshot that is there off its shelf, and the shelf away when it was the last; return its root."""
-        root, shelf = self.get(path, name), self._shelves[path]
-        shelf.content.entries.remove(name)
-        account((shelf.content,), root, -1)
-        shelf.content.entries_changed(now_ms * 1000)
-        del shelf.created_ms[name]
-        if not shelf.created_ms:
-            del self._shelves[path]
+        """Remove a snapshot and return its root. The snapshot directory is removed with its last snapshot."""
+        root, snapshot_dir = self.get(path, name), self._snapshot_dirs[path]
+        snapshot_dir.content.entries.remove(name)
+        account((snapshot_dir.content,), root, -1)
+        snapshot_dir.content.entries_changed(now_ms * 1000)
+        del snapshot_dir.created_ms[name]
+        if not snapshot_dir.created_ms:
+            del self._snapshot_dirs[path]
         self._count(root, -1)
         return root
 
@@ -121,24 +121,25 @@ class SnapshotTable:
         self.stored_size += sign * root.stored_size
 
     def below(self, path: str) -> Iterator[tuple[str, Directory]]:
-        """Yield (path relative to `path`, what `.snapshot` shows) of the directories with snapshots at and below it, by
-        path."""
-        for known, shelf in self.shelves():
+        """Yield (path suffix after `path`, `.snapshot` node) for each directory at or below `path` with snapshots."""
+        for known, snapshot_dir in self.snapshot_dirs():
             if is_below(known, path):
-                yield known[len(path) :], shelf.content
+                yield known[len(path) :], snapshot_dir.content
 
     def rename(self, source: str, target: str) -> None:
-        """Follow a directory that was renamed: its snapshots, and those of directories in it, go with it."""
-        for path in [known for known in self._shelves if is_below(known, source)]:
-            self._shelves[target + path[len(source) :]] = self._shelves.pop(path)
+        """Move the snapshots at and below a renamed directory to their new paths."""
+        for path in [known for known in self._snapshot_dirs if is_below(known, source)]:
+            self._snapshot_dirs[target + path[len(source) :]] = self._snapshot_dirs.pop(path)
 
     def check_invariants(self) -> None:
-        """Raise AssertionError unless the counters are right."""
+        """Raise AssertionError if the counters or creation times do not match the snapshots."""
         roots = [root for _, _, _, root in self.roots()]
-        assert self.count == len(roots), f"{self.count} snapshots are counted, {len(roots)} are there"
+        assert self.count == len(roots), f"{len(roots)} snapshots exist, the counter is {self.count}"
         assert self.size == sum(root.size for root in roots), "the size of snapshots does not add up"
-        assert self.stored_size == sum(root.stored_size for root in roots), "their stored size does not add up"
-        for path, shelf in self.shelves():
-            names = [name for name, _ in shelf.content.entries.items()]
-            assert names, f"{path}: an empty shelf is kept"
-            assert names == sorted(shelf.created_ms), f"{path}: times of {sorted(shelf.created_ms)}, roots of {names}"
+        assert self.stored_size == sum(root.stored_size for root in roots), "the stored size of snapshots is wrong"
+        for path, snapshot_dir in self.snapshot_dirs():
+            names = [name for name, _ in snapshot_dir.content.entries.items()]
+            assert names, f"{path}: the snapshot directory is empty"
+            assert names == sorted(snapshot_dir.created_ms), (
+                f"{path}: times of {sorted(snapshot_dir.created_ms)}, roots of {names}"
+            )

@@ -1,9 +1,10 @@
-"""Symbolic links: where a path leads when the links on its way are followed, as POSIX has it.
+"""POSIX resolution of symbolic links in request paths.
 
-The masters follow links, so clients of every release read through them, and a path leads to one place at one moment.
-Only paths of calls are followed here; a handler sees paths without links, but for that of `Undelete`: a path of the
-past. An absolute link begins at the root of the file system, and one in a snapshot leads through the snapshot as long
-as it is relative.
+The masters resolve links, so resolution is atomic with the request and works for clients of every release. Handlers see
+only resolved paths. The exception is `Undelete`, whose path refers to the namespace at the time of deletion.
+
+An absolute link target starts at the root of the dfs namespace. A relative link in a snapshot resolves from its
+location in the snapshot.
 """
 
 from __future__ import annotations
@@ -20,9 +21,10 @@ from dfs.net import messages as m
 from dfs.net.parts import PackedFile
 from dfs.paths import ROOT, SNAPSHOTS, join, parent
 
-LINKS_MAX: Final = 40  # on the way of one path, as in Linux
+LINKS_MAX: Final = 40  # per path resolution, as in Linux
 
-# Paths by the field of a message: whether a link at their end is followed, too. A text names the field that says no.
+# For each path field of a message, whether a link in the last component is followed. A string names a flag field of the
+# message: the link is followed unless that flag is set.
 _FOLLOWED: Final[dict[type[m.Message], dict[str, bool | str]]] = {
     m.Stat: {"path": "is_itself"},
     m.ListDirectory: {"path": True},
@@ -57,12 +59,12 @@ _FOLLOWED: Final[dict[type[m.Message], dict[str, bool | str]]] = {
     m.CommitMany: {"files": True},
     m.CommitTogether: {"files": True},
 }
-_NO_STORED = frozenset({"", ".", ".."})  # components that a link may have, and a stored path has not
+_UNNORMALIZED = frozenset({"", ".", ".."})  # components allowed in a link target but not in a normalized path
 MessageT = TypeVar("MessageT", bound=m.Message)
 
 
 def followed(parts: StateParts, message: MessageT) -> MessageT:
-    """Return a message with the paths that its paths lead to; raise `LinkLoop` or `NotFound`."""
+    """Return `message` with the symbolic links in its paths resolved; raise `LinkLoop` or `NotFound`."""
     if not parts.has_links:
         return message
     changes: dict[str, Any] = {}
@@ -81,54 +83,54 @@ def followed(parts: StateParts, message: MessageT) -> MessageT:
 
 
 def _file_followed(parts: StateParts, message: m.Message, file: PackedFile) -> PackedFile:
-    """Return one of many files with the path that its path leads to."""
+    """Resolve the path of one file of a multi-file commit."""
     try:
         return msgspec.structs.replace(file, path=follow(parts, file.path))
     except (LinkLoop, NotFound):
         if isinstance(message, m.CommitTogether):
             raise
-        return file  # its handler refuses this one, and the others go on
+        return file  # the handler fails this file and commits the others
 
 
 def follow(parts: StateParts, path: str, is_followed: bool = True) -> str:
-    """Return where a stored path leads; a link at its end is followed if `is_followed`.
+    """Resolve the symbolic links in a normalized path. A link in the last component is followed if `is_followed`.
 
-    A path that is no stored one, or leads through what is no directory, comes back as it is: its handler refuses it.
+    A path that is not normalized, or that has no link, is returned unchanged; the handler reports any error in it.
     """
-    names, place, count = path.split("/")[:0:-1], ROOT, 0
+    names, current, count = path.split("/")[:0:-1], ROOT, 0
     found: Node | None = parts.namespace.root
-    if not _NO_STORED.isdisjoint(names):
+    if not _UNNORMALIZED.isdisjoint(names):
         return path
     while names:
         name = names.pop()
         if name in ("", "."):
             continue
         if name == "..":
-            place = parent(place)
-            found = parts.find(place)
+            current = parent(current)
+            found = parts.find(current)
             continue
-        child = _child(parts, place, found, name)
+        child = _child(parts, current, found, name)
         if isinstance(child, File) and child.attributes.link and (is_followed or names):
             count += 1
             if count > LINKS_MAX:
                 raise LinkLoop(
-                    f"{shown(path)} leads through more than {LINKS_MAX} symbolic links; do they name each other?"
+                    f"{shown(path)}: too many levels of symbolic links (more than {LINKS_MAX}); check for a loop"
                 )
             target = child.attributes.link.decode("utf-8", "surrogateescape")
             names += target.split("/")[::-1]
             if target.startswith("/"):
-                place, found = ROOT, parts.namespace.root
+                current, found = ROOT, parts.namespace.root
             continue
         if child is None and ".." in names:
-            raise NotFound(f"{shown(path)} does not exist: there is no {shown(join(place, name))}")
-        place, found = join(place, name), child
-    return place if count else path
+            raise NotFound(f"{shown(path)} does not exist: there is no {shown(join(current, name))}")
+        current, found = join(current, name), child
+    return current if count else path
 
 
-def _child(parts: StateParts, place: str, node: Node | None, name: str) -> Node | None:
+def _child(parts: StateParts, current: str, node: Node | None, name: str) -> Node | None:
     if not isinstance(node, Directory):
         return None
     if name == SNAPSHOTS:
-        shelf = parts.snapshots.shelf(place)
-        return None if shelf is None else shelf.content
+        snapshot_dir = parts.snapshots.snapshot_dir(current)
+        return None if snapshot_dir is None else snapshot_dir.content
     return node.entries.get(name)

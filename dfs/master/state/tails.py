@@ -1,9 +1,9 @@
-"""Open tails and the memory of appenders: the part of the replicated state that makes record append exactly-once.
+"""The replicated state that makes record append exactly-once (docs/internals/record-append.md).
 
-It knows which file has an open tail, what is kept of the appenders of each file, and which versions of a file are
-beginnings of its present one. How tails are made and sealed: docs/internals/record-append.md.
+A *tail* is the open chunk at the end of a file that receives appended records. This table tracks the open tails, the
+last sequence number of each appender, and the older versions of each file that are prefixes of its current content.
 
-Tails are kept by path: nothing that moves or replaces a path is applied while a tail is open there or below.
+Tails are keyed by path. A command that moves or replaces a path is refused until all tails at or below it are sealed.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from dfs.master.state.nodes import File
 from dfs.net import messages as m
 from dfs.net.parts import TIME_NOW, AppenderState
 
-OPEN_TAILS_MAX = 10_000  # files that are appended to at the same time
-VERSIONS_MAX = 64  # of one file whose readers may go on while records are appended
-REMEMBERED_MAX = 200_000  # appenders of all files together
-IDLE_HISTORIES_MAX = 10_000  # of files without appenders: their versions are kept for readers that began before
+OPEN_TAILS_MAX = 10_000  # files being appended to concurrently
+VERSIONS_MAX = 64  # prefix versions kept per file; a reader of one of them can continue during appends
+APPENDERS_MAX = 200_000  # appenders across all files
+IDLE_HISTORIES_MAX = 10_000  # files without appenders whose prefix versions are still kept for readers
 
-# These neither read nor move nor replace the content of a file that is there, nor what a tail of it can come to.
-_HARMLESS = (
+# These commands do not read, move or replace an existing file's content, or change what a tail reserves.
+_NO_SEAL_NEEDED = (
     m.CreateFile,
     m.EmptyTrash,
     m.MakeDirectory,
@@ -41,7 +41,7 @@ _HARMLESS = (
 
 
 class TailRecord(NamedTuple):
-    """The open tail of the file at `path`. `servers`: its chain, head first; `reserved`: stored bytes it may take."""
+    """The open tail of the file at `path`. `servers` is its chain, head first; `reserved` its quota reservation."""
 
     path: str
     handle: ChunkHandle
@@ -50,8 +50,8 @@ class TailRecord(NamedTuple):
     reserved: int
 
 
-class Remembered(msgspec.Struct, gc=False):
-    """What is kept of one appender, and since when it was silent."""
+class AppenderRecord(msgspec.Struct, gc=False):
+    """The deduplication state of one appender, and the time of the last seal that reported it."""
 
     last_sequence: int
     offsets: tuple[int, ...]
@@ -60,26 +60,26 @@ class Remembered(msgspec.Struct, gc=False):
 
 @dataclass(slots=True)
 class History:
-    """The appenders of one file. Each of `versions` is the beginning of the next one: only records were appended.
+    """A file's appenders and versions. Each of `versions` is a prefix of the next, since only records were appended.
 
-    A restored snapshot can bring an older version back under the same inode; what is appended to it begins a branch.
+    A snapshot restore can bring back an older version of the inode. Appending to it discards the later versions.
     """
 
     versions: tuple[int, ...] = ()
-    appenders: OrderedDict[bytes, Remembered] = field(default_factory=OrderedDict)  # silent longest first
+    appenders: OrderedDict[bytes, AppenderRecord] = field(default_factory=OrderedDict)  # least recently active first
 
 
 class TailTable:
-    """All open tails, and the histories of files by inode."""
+    """All open tails by path, and the append history of each file by inode."""
 
     def __init__(self) -> None:
         self._open: dict[str, TailRecord] = {}
         self._handles: dict[ChunkHandle, str] = {}
-        self._above: Counter[str] = Counter()  # each path with an open tail, and every directory above one
-        self._reserved: Counter[str] = Counter()  # by the same paths
-        self.histories: dict[int, History] = {}  # in the order of their last seals
-        self._idle: OrderedDict[int, None] = OrderedDict()  # those without appenders, in the same order
-        self._remembered = 0
+        self._above: Counter[str] = Counter()  # path -> number of open tails at or below it
+        self._reserved: Counter[str] = Counter()  # path -> stored bytes reserved for these tails
+        self.histories: dict[int, History] = {}  # least recently sealed first
+        self._idle: OrderedDict[int, None] = OrderedDict()  # inodes of histories without appenders, in the same order
+        self._appender_count = 0
 
     # --- open tails
 
@@ -97,28 +97,28 @@ class TailTable:
         return list(self._open.values())
 
     def below(self, path: str) -> list[TailRecord]:
-        """Return the tails of a file, or of all files below a directory."""
+        """Return the open tails at or below `path`."""
         if not self._above[path]:
             return []
         prefix = path.rstrip("/") + "/"
         return [tail for known, tail in self._open.items() if known == path or known.startswith(prefix)]
 
     def check_sealed(self, command: m.Mutation) -> None:
-        """Raise `TailOpen` when a command names a path at or below which a tail is open."""
-        if not self._open or isinstance(command, _HARMLESS):
+        """Raise `TailOpen` if the command must wait until a tail at or below one of its paths is sealed."""
+        if not self._open or isinstance(command, _NO_SEAL_NEEDED):
             return
         if isinstance(command, m.SetAttributes) and command.attributes.mtime_us in (None, TIME_NOW):
-            return  # the seal brings a time of its own, which would take the place of another one
-        # An earlier version, whose tails reserve nothing, did not make changes of the replication wait.
+            return  # only an explicit mtime has to wait, because the seal would overwrite it
+        # Tails without a reservation come from older log entries, and SetReplication did not wait for those.
         waiting = self._reserved if isinstance(command, m.SetReplication) else self._above
         for path in named_paths(command):
-            if waiting.get(path):  # as `below` finds them; a path in another form is refused by its handler
-                raise TailOpen(f"records are being appended at or below {shown(path)}; its tail must be sealed before")
+            if waiting.get(path):  # same test as in `below`; the handler refuses a path that is not normalized
+                raise TailOpen(f"records are being appended at or below {shown(path)}; the tail must be sealed first")
 
     def open(self, tail: TailRecord) -> None:
-        """Add a tail; raise `LimitExceeded` when there are too many."""
+        """Add an open tail; raise `LimitExceeded` if there are too many."""
         if len(self._open) >= OPEN_TAILS_MAX:
-            raise LimitExceeded(f"{OPEN_TAILS_MAX} files are appended to at the same time; close some appenders")
+            raise LimitExceeded(f"the limit of {OPEN_TAILS_MAX} files open for append is reached; close some appenders")
         self._open[tail.path] = tail
         self._handles[tail.handle] = tail.path
         for known in _with_ancestors(tail.path):
@@ -135,13 +135,13 @@ class TailTable:
                 del self._above[known], self._reserved[known]
 
     def reserved(self, path: str) -> int:
-        """Return how many stored bytes the open tails at a path or below it can come to."""
+        """Return the stored bytes reserved for the open tails at or below `path`."""
         return self._reserved[path]
 
     def leave(self, handle: ChunkHandle, server_id: ServerId) -> bool:
-        """Take a server that is gone out of the chain of a tail; the last one takes the tail along.
+        """Remove a lost server from a tail's chain; return whether `handle` is an open tail.
 
-        Return whether this is a tail. Each of the others holds all that was acknowledged.
+        Each remaining server has all acknowledged records. If no server remains, the tail is dropped.
         """
         tail = self.of_handle(handle)
         if tail is None:
@@ -156,70 +156,71 @@ class TailTable:
     # --- appenders
 
     def seeds(self, inode: int) -> tuple[AppenderState, ...]:
-        """Return what a new tail of a file must know."""
+        """Return the appender states with which a new tail of the file must be initialized."""
         history = self.histories.get(inode)
         known = () if history is None else history.appenders.items()
         return tuple(AppenderState(appender, item.last_sequence, item.offsets) for appender, item in known)
 
     def remember(self, inode: int, changed: Iterable[AppenderState], closed: Iterable[bytes], now_ms: int) -> None:
-        """Take in what a sealed tail said of its appenders."""
+        """Record the appender states reported by a sealed tail, and drop the appenders that were closed."""
         history = self.histories.pop(inode, None) or History()
         self.histories[inode] = history
         before = len(history.appenders)
         for state in changed:
             history.appenders.pop(state.appender, None)
-            history.appenders[state.appender] = Remembered(state.last_sequence, state.offsets, now_ms)
+            history.appenders[state.appender] = AppenderRecord(state.last_sequence, state.offsets, now_ms)
         for appender in closed:
             history.appenders.pop(appender, None)
-        self._remembered += len(history.appenders) - before
-        self._note_idle(inode, history)
+        self._appender_count += len(history.appenders) - before
+        self._update_idle(inode, history)
         while len(self._idle) > IDLE_HISTORIES_MAX:
             del self.histories[self._idle.popitem(last=False)[0]]
 
-    def _note_idle(self, inode: int, history: History) -> None:
+    def _update_idle(self, inode: int, history: History) -> None:
         self._idle.pop(inode, None)
         if not history.appenders:
             self._idle[inode] = None
 
     def require_memory(self) -> None:
-        """Raise `LimitExceeded` when no more appenders can be remembered."""
-        if self._remembered >= REMEMBERED_MAX:
+        """Raise `LimitExceeded` if the table has reached its limit of appenders."""
+        if self._appender_count >= APPENDERS_MAX:
             raise LimitExceeded(
-                f"{REMEMBERED_MAX} appenders did not close and were not silent for a day; close appenders after use"
+                f"the limit of {APPENDERS_MAX} open appenders is reached; close appenders after use (idle ones expire "
+                "after a day)"
             )
 
     def appended(self, inode: int, before: int, after: int) -> None:
-        """Note that version `after` of a file is `before` and something behind it."""
+        """Record that version `after` of a file is version `before` plus appended records."""
         history = self.histories[inode]
         versions = history.versions
         known = versions[: versions.index(before) + 1] if before in versions else (before,)
         history.versions = (*known[-VERSIONS_MAX + 1 :], after)
 
-    def is_beginning(self, file: File, version: int) -> bool:
-        """Whether `version` of a file was its present content, or the beginning of it."""
+    def is_prefix(self, file: File, version: int) -> bool:
+        """Whether `version` is the file's current version or a known prefix of it."""
         if version == file.version:
             return True
         history = self.histories.get(file.inode)
         return history is not None and history.versions[-1:] == (file.version,) and version in history.versions
 
     def has_silent(self, idle_ms: int, now_ms: int) -> bool:
-        return any(self._is_silent(history, idle_ms, now_ms) for history in self.histories.values())
+        return any(self._has_idle_appender(history, idle_ms, now_ms) for history in self.histories.values())
 
     @staticmethod
-    def _is_silent(history: History, idle_ms: int, now_ms: int) -> bool:
+    def _has_idle_appender(history: History, idle_ms: int, now_ms: int) -> bool:
         oldest = next(iter(history.appenders.values()), None)
         return oldest is not None and now_ms - oldest.used_ms >= idle_ms
 
     def forget(self, idle_ms: int, limit: int, now_ms: int) -> None:
-        """Drop at most `limit` appenders of which no seal told for `idle_ms`; an open tail remembers its own."""
+        """Drop up to `limit` appenders that no seal has reported for `idle_ms`. An open tail keeps its own copy."""
         for inode, history in list(self.histories.items()):
             if limit <= 0:
                 break
             if inode in self._idle:
                 continue
-            while limit > 0 and self._is_silent(history, idle_ms, now_ms):
+            while limit > 0 and self._has_idle_appender(history, idle_ms, now_ms):
                 history.appenders.popitem(last=False)
-                self._remembered -= 1
+                self._appender_count -= 1
                 limit -= 1
             if not history.appenders:
                 del self.histories[inode]
@@ -227,20 +228,20 @@ class TailTable:
     # --- dump and load
 
     def restore_history(
-        self, inode: int, versions: tuple[int, ...], appenders: Iterable[tuple[bytes, Remembered]]
+        self, inode: int, versions: tuple[int, ...], appenders: Iterable[tuple[bytes, AppenderRecord]]
     ) -> None:
         history = self.histories.setdefault(inode, History(versions))
         for appender, item in appenders:
             history.appenders[appender] = item
-            self._remembered += 1
-        self._note_idle(inode, history)
+            self._appender_count += 1
+        self._update_idle(inode, history)
 
     def check_invariants(self) -> None:
-        """Raise AssertionError unless the table agrees with itself."""
+        """Raise AssertionError if the table is inconsistent."""
         counted: Counter[str] = Counter()
         reserved: Counter[str] = Counter()
         for path, tail in self._open.items():
-            assert tail.path == path, f"tail {path} is kept under another path"
+            assert tail.path == path, f"tail {path} is stored under the wrong path"
             assert tail.servers, f"tail {path} is on no server"
             assert self._handles.get(tail.handle) == path, f"tail {path} is not found by its handle"
             counted.update(_with_ancestors(path))
@@ -248,16 +249,16 @@ class TailTable:
                 reserved[known] += tail.reserved
         assert counted == self._above, f"directories above tails are {self._above}, should be {counted}"
         assert reserved == self._reserved, f"{self._reserved} is reserved for tails, should be {reserved}"
-        assert len(self._handles) == len(self._open), "handles of closed tails are kept"
+        assert len(self._handles) == len(self._open), "the handle index contains closed tails"
         count = sum(len(history.appenders) for history in self.histories.values())
-        assert count == self._remembered, f"{count} appenders are remembered, {self._remembered} were counted"
+        assert count == self._appender_count, f"{count} appenders are stored, the counter is {self._appender_count}"
         idle = [inode for inode, history in self.histories.items() if not history.appenders]
-        assert list(self._idle) == idle, "histories without appenders are not those that are known to be so"
-        assert len(idle) <= IDLE_HISTORIES_MAX, f"{len(idle)} histories without appenders are kept"
+        assert list(self._idle) == idle, "the index of histories without appenders is wrong"
+        assert len(idle) <= IDLE_HISTORIES_MAX, f"{len(idle)} histories without appenders exceed the limit"
 
 
 def named_paths(command: m.Mutation) -> Iterator[str]:
-    """Yield every path that a mutation names, in whichever field; a part of it that has a `path` names that."""
+    """Yield every absolute path in a mutation's fields, including the `path` of nested structs."""
     for name in command.__struct_fields__:
         value = getattr(command, name)
         for item in value if isinstance(value, tuple) else (value,):

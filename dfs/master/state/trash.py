@@ -1,4 +1,4 @@
-"""What has left the tree: the trash that users can still undelete from, and subtrees that are being released."""
+"""Subtrees removed from the namespace: the trash, from which they can be undeleted, and the release queue."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ class Trashed:
 
 
 class Trash:
-    """Entries by ascending id, which is the order of deletion and of expiry."""
+    """Trash entries by ascending ID, which is also the order of deletion and expiry."""
 
     def __init__(self) -> None:
         self.next_id = 1
-        self.size = 0  # bytes, logical
+        self.size = 0  # logical bytes
         self.node_count = 0  # files and directories
         self._ids: list[int] = []
         self._entries: dict[int, Trashed] = {}
-        self._by_path: dict[str, list[int]] = {}  # ids of a path, ascending
+        self._by_path: dict[str, list[int]] = {}  # original path -> ascending IDs
 
     def __len__(self) -> int:
         return len(self._ids)
@@ -42,7 +42,7 @@ class Trash:
         return self._entries.get(trash_id)
 
     def newest(self, path: str) -> int | None:
-        """Return the id of the newest entry deleted from exactly this path."""
+        """Return the ID of the newest entry deleted from exactly this path."""
         found = self._by_path.get(path)
         return found[-1] if found else None
 
@@ -74,7 +74,7 @@ class Trash:
         return trash_id
 
     def restore(self, trash_id: int, entry: Trashed) -> None:
-        """Add an entry under its id, which must be above all others."""
+        """Add an entry with a given ID, which must be greater than all existing IDs."""
         self._ids.append(trash_id)
         self._entries[trash_id] = entry
         self._by_path.setdefault(entry.path, []).append(trash_id)
@@ -82,15 +82,15 @@ class Trash:
         self.node_count += count_nodes(entry.node)
 
     def remove(self, trash_ids: Sequence[int]) -> list[Trashed]:
-        """Take entries out that are there, with no other between them, and return them.
+        """Remove and return entries. `trash_ids` must be a contiguous, ascending run of the existing entries.
 
-        Each table is cut once: to close a gap in a million ids takes a millisecond.
+        Each ID list gets one slice deletion, because a deletion from a million IDs takes 1 ms.
         """
         entries = [self._entries.pop(trash_id) for trash_id in trash_ids]
         if entries:
-            _cut(self._ids, trash_ids[0], len(entries))
+            _delete_run(self._ids, trash_ids[0], len(entries))
         for path, count in Counter([entry.path for entry in entries]).items():
-            _cut(self._by_path[path], trash_ids[0], count)
+            _delete_run(self._by_path[path], trash_ids[0], count)
             if not self._by_path[path]:
                 del self._by_path[path]
         self.size -= sum([entry.node.size for entry in entries])
@@ -111,35 +111,35 @@ class Trash:
         assert by_path == self._by_path, f"trash by path is {self._by_path}, should be {by_path}"
 
 
-def _cut(ids: list[int], first: int, count: int) -> None:
-    """Take so many ids out of an ascending list, from the least that is not below `first` on."""
+def _delete_run(ids: list[int], first: int, count: int) -> None:
+    """Delete `count` IDs from a sorted list, starting with the first that is at least `first`."""
     start = bisect_left(ids, first)
     del ids[start : start + count]
 
 
 class ReleaseQueue(list[Node]):
-    """Subtrees nobody can reach any more; their chunks lose their references a bounded step at a time.
+    """Unreachable subtrees whose chunks are dereferenced incrementally, one bounded step after each command.
 
-    A whole tree of a million files would take seconds, longer than an election; a step runs after each command.
+    Releasing a million files in one step would take seconds, which is longer than an election timeout.
     """
 
     def step(
         self, chunks: ChunkMap, now_ms: int, leave: Callable[[EntryTable[Node]], None], budget: int = RELEASE_STEP_MAX
     ) -> None:
-        """Release at most `budget` extents and nodes; `leave` is told of a shared table that loses a directory."""
+        """Release up to `budget` extents and nodes. `leave` is called for each shared table that loses a sharer."""
         while self and budget > 0:
             node = self.pop()
             if not isinstance(node, File):
                 if node.entries.sharers > 1:
-                    leave(node.entries)  # what is in it lives on in another tree
+                    leave(node.entries)  # another tree still uses these entries
                 else:
                     self.extend(node.entries.nodes())
                 budget -= 1
                 continue
-            rest, cut = extents.cut_last(node.extents, budget)
-            for handle in extents.handles(cut):
+            rest, last = extents.split_last(node.extents, budget)
+            for handle in extents.handles(last):
                 chunks.dereference(handle, node.replication, now_ms)
-            budget -= max(1, extents.count(cut))
+            budget -= max(1, extents.count(last))
             if rest:
                 node.extents, node.size = rest, extents.end(rest)
                 self.append(node)

@@ -1,6 +1,6 @@
-"""Handlers of the mutations that move names: mkdir, rmdir, rm, mv, cp, touch, undelete, expunge.
+"""Command handlers for the namespace: mkdir, rmdir, rm, mv, cp, touch, undelete and expunge.
 
-Each handler checks everything, then changes everything; it raises a DfsError before the first change or not at all.
+Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 from dfs import errors
 from dfs.feature_level import LEVEL_EMPTY_TARGETS, LEVEL_NAMES
 from dfs.master.state import extents
-from dfs.master.state.attributes import DIRECTORY_MODE, changed, creator_of, made, new_file
-from dfs.master.state.namespace import Place, check_names, files_below, shown, status_of
+from dfs.master.state.attributes import DIRECTORY_MODE, changed, creator_of, make_attributes, new_file
+from dfs.master.state.namespace import ResolvedPath, check_names, files_below, shown, status_of
 from dfs.master.state.nodes import Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
 from dfs.master.state.quotas import Growth
@@ -19,50 +19,50 @@ from dfs.net import messages as m
 from dfs.net.parts import TIME_NOW, Kind, NewAttributes
 from dfs.paths import ROOT, SNAPSHOTS, join
 
-EMPTY_TRASH_MAX = 1_000  # entries that one EmptyTrash releases
+EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
 
 
 def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
-    place = parts.namespace.locate(command.path, parents=command.parents)
-    if isinstance(place.node, Directory) and command.parents:
-        return stat_reply(place)
-    if place.node is not None:
-        raise errors.AlreadyExists(f"{shown(command.path)} exists already")
+    resolved = parts.namespace.locate(command.path, parents=command.parents)
+    if isinstance(resolved.node, Directory) and command.parents:
+        return stat_reply(resolved)
+    if resolved.node is not None:
+        raise errors.AlreadyExists(f"{shown(command.path)} already exists")
     mtime_us = modification_us(parts, 0, command.attributes)
-    attributes = changed(made(DIRECTORY_MODE, *creator_of(command.attributes), 0), command.attributes)
-    parts.require_room(len(place.missing) + 1, 0, place)
+    attributes = changed(make_attributes(DIRECTORY_MODE, *creator_of(command.attributes), 0), command.attributes)
+    parts.require_room(len(resolved.missing) + 1, 0, resolved)
     node = Directory(0, mtime_us, parts.changed_us(mtime_us), attributes)
-    parts.namespace.link(place, node, parts.now_us)
-    node.inode = parts.namespace.draw_id()
-    return stat_reply(place)
+    parts.namespace.link(resolved, node, parts.now_us)
+    node.inode = parts.namespace.allocate_id()
+    return stat_reply(resolved)
 
 
 def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
-    place, node = existing(parts, command.path)
-    if place.is_root:
+    resolved, node = existing(parts, command.path)
+    if resolved.is_root:
         raise errors.InvalidArgument("the root directory cannot be removed")
     if isinstance(node, File):
         raise errors.NotADirectory(f"{shown(command.path)} is a file; rm removes it")
     if len(node.entries):
-        raise errors.DirectoryNotEmpty(f"{shown(command.path)} is not empty; rm -r removes it with all that is in it")
+        raise errors.DirectoryNotEmpty(f"{shown(command.path)} is not empty; rm -r removes it with its contents")
     parts.require_no_snapshots(command.path, "removed")
-    parts.release(parts.namespace.unlink(place, parts.now_us))  # an empty one, too, may share its table
+    parts.release(parts.namespace.unlink(resolved, parts.now_us))  # even an empty directory may share its table
     parts.forget_directory(command.path, node)
     return m.Done()
 
 
 def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
-    """Move a subtree to the trash, O(depth). A keep time of 0 means that there is no trash."""
-    place, node = existing(parts, command.path)
+    """Move a subtree to the trash in O(depth), or release it if the trash is skipped or disabled."""
+    resolved, node = existing(parts, command.path)
     require_expected(command.path, node, command.inode, command.version)
-    if place.is_root:
+    if resolved.is_root:
         raise errors.InvalidArgument("the root directory cannot be removed")
     if isinstance(node, Directory) and not command.recursive:
-        raise errors.IsADirectory(f"{shown(command.path)} is a directory; rm -r removes it with all that is in it")
+        raise errors.IsADirectory(f"{shown(command.path)} is a directory; rm -r removes it with its contents")
     kind, file_count = (Kind.FILE, 1) if isinstance(node, File) else (Kind.DIRECTORY, node.file_count)
     parts.require_no_snapshots(command.path, "removed")
-    parts.namespace.unlink(place, parts.now_us)
-    parts.moves.note(node, command.path, "", parts.now_us)
+    parts.namespace.unlink(resolved, parts.now_us)
+    parts.moves.record(node, command.path, "", parts.now_us)
     parts.forget_directory(command.path, node)
     if command.skip_trash or not parts.trash_keep_ms:
         reply = m.DeleteReply(kind, file_count, node.size, 0, 0)
@@ -73,18 +73,18 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
 
 
 def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
-    place, node = existing(parts, command.source)
+    resolved, node = existing(parts, command.source)
     require_expected(command.source, node, command.inode, command.version)
-    if place.is_root:
+    if resolved.is_root:
         raise errors.InvalidArgument("the root directory cannot be renamed")
     if command.source == command.target:
-        return stat_reply(place)
+        return stat_reply(resolved)
     if isinstance(node, Directory) and command.target.startswith(command.source + "/"):
         raise errors.InvalidArgument(f"{shown(command.source)} cannot be moved into itself ({shown(command.target)})")
     target = parts.namespace.locate(command.target)
     if command.target_version:
         if target.node is None:
-            raise errors.Conflict(f"{shown(command.target)} is gone; it had version {command.target_version}")
+            raise errors.Conflict(f"{shown(command.target)} was removed: expected version {command.target_version}")
         require_expected(command.target, target.node, 0, command.target_version)
     is_onto_empty = parts.level >= LEVEL_EMPTY_TARGETS and command.overwrite and _are_directories(node, target.node)
     if is_onto_empty:
@@ -97,17 +97,17 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
             check_names(join(command.target + path, SNAPSHOTS), content)
     if parts.quotas:
         growth = [Growth(target, count_nodes(node), stored_size_of(node))]
-        growth.append(Growth(place, -growth[0].names, -growth[0].stored_size))
+        growth.append(Growth(resolved, -growth[0].names, -growth[0].stored_size))
         if target.node is not None:
             growth.append(Growth(target, -1, -stored_size_of(target.node)))
         parts.quotas.check(growth)
     if target.node is not None:
-        parts.moves.note(target.node, command.target, "", parts.now_us)
+        parts.moves.record(target.node, command.target, "", parts.now_us)
         parts.forget_directory(command.target, target.node)
         parts.release(parts.namespace.unlink(target, parts.now_us))
-    parts.namespace.unlink(place, parts.now_us)
+    parts.namespace.unlink(resolved, parts.now_us)
     parts.namespace.link(target, node, parts.now_us)
-    parts.moves.note(node, command.source, command.target, parts.now_us)
+    parts.moves.record(node, command.source, command.target, parts.now_us)
     node.ctime_us = parts.changed_us(node.mtime_us)
     if isinstance(node, Directory):
         parts.snapshots.rename(command.source, command.target)
@@ -116,13 +116,13 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
 
 
 def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
-    """Copy by reference, O(extents of the subtree), which is bounded."""
+    """Copy a file or subtree by sharing its chunks. O(extents), which `check_subtree` bounds."""
     node = parts.find(command.source)
     if isinstance(node, File):
         if command.source == command.target:
             raise errors.InvalidArgument(f"{shown(command.source)} cannot be copied onto itself")
     elif not command.recursive:
-        raise errors.IsADirectory(f"{shown(command.source)} is a directory; cp -r copies it with all that is in it")
+        raise errors.IsADirectory(f"{shown(command.source)} is a directory; cp -r copies it with its contents")
     elif command.source == ROOT or f"{command.target}/".startswith(command.source + "/"):
         raise errors.InvalidArgument(f"{shown(command.source)} cannot be copied into itself ({shown(command.target)})")
     target = parts.namespace.locate(command.target)
@@ -144,55 +144,56 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
 
 def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
     mtime_us = modification_us(parts, command.mtime_ms)
-    place = parts.namespace.locate(command.path)
-    if place.node is not None:
-        place.node.mtime_us, place.node.ctime_us = mtime_us, parts.changed_us(mtime_us)
+    resolved = parts.namespace.locate(command.path)
+    if resolved.node is not None:
+        resolved.node.mtime_us, resolved.node.ctime_us = mtime_us, parts.changed_us(mtime_us)
     elif command.no_create:
         raise errors.NotFound(f"{shown(command.path)} does not exist")
     else:
         attributes = new_file(parts.replication, command.attributes)
-        parts.require_room(1, 0, place)
+        parts.require_room(1, 0, resolved)
         file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, 0, extents.EMPTY)
-        parts.namespace.create_file(place, file, parts.now_us)
-    return stat_reply(place)
+        parts.namespace.create_file(resolved, file, parts.now_us)
+    return stat_reply(resolved)
 
 
 def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
-    """Bring back what was deleted from a path, or from where that leads now: a link may have come on the way since."""
+    """Restore a trash entry. Its path is tried both as given and resolved, since an ancestor may now be a symlink."""
     paths = command.path, follow(parts, command.path, is_followed=False)
     trash_id = command.trash_id or max(parts.trash.newest(path) or 0 for path in paths) or None
     entry = None if trash_id is None else parts.trash.get(trash_id)
     if trash_id is None or entry is None:
-        which = f"entry {command.trash_id}" if command.trash_id else "nothing deleted from it"
-        raise errors.NotFound(f"{shown(command.path)}: {which} is in the trash (any more)")
+        if command.trash_id:
+            raise errors.NotFound(f"{shown(command.path)}: entry {command.trash_id} is not in the trash")
+        raise errors.NotFound(f"{shown(command.path)} is not in the trash")
     if entry.path not in paths:
         raise errors.InvalidArgument(
             f"trash entry {trash_id} was deleted from {shown(entry.path)}, not {shown(command.path)}"
         )
-    place = parts.namespace.locate(follow(parts, entry.path, is_followed=False), parents=True)
-    if place.node is not None:
-        raise errors.AlreadyExists(f"{shown(place.path)} exists again; rename it, then undelete")
+    resolved = parts.namespace.locate(follow(parts, entry.path, is_followed=False), parents=True)
+    if resolved.node is not None:
+        raise errors.AlreadyExists(f"{shown(resolved.path)} exists again; rename it, then undelete")
     node = entry.node
-    missing = len(place.missing)
-    parts.quotas.check((Growth(place, missing + count_nodes(node), stored_size_of(node)),))
-    parts.require_total(missing, stored_size_of(node))  # its nodes count already, in the trash
+    missing = len(resolved.missing)
+    parts.quotas.check((Growth(resolved, missing + count_nodes(node), stored_size_of(node)),))
+    parts.require_total(missing, stored_size_of(node))  # nodes in the trash already count towards the limit
     parts.trash.remove([trash_id])
-    parts.namespace.link(place, node, parts.now_us)
-    parts.moves.note(node, entry.path, place.path, parts.now_us)
-    return stat_reply(place)
+    parts.namespace.link(resolved, node, parts.now_us)
+    parts.moves.record(node, entry.path, resolved.path, parts.now_us)
+    return stat_reply(resolved)
 
 
 def empty_trash(parts: StateParts, command: m.EmptyTrash) -> m.EmptyTrashReply:
-    """Release entries, O(entries); the subtrees behind them go in bounded steps afterwards."""
+    """Release trash entries in O(entries). Their subtrees are freed afterwards, in bounded steps."""
     if command.trash_id and parts.trash.get(command.trash_id) is None:
-        raise errors.NotFound(f"entry {command.trash_id} is not in the trash (any more)")
+        raise errors.NotFound(f"entry {command.trash_id} is not in the trash")
     ids = [command.trash_id] if command.trash_id else parts.trash.oldest_ids(EMPTY_TRASH_MAX)
     size = parts.release_trash(ids)
     return m.EmptyTrashReply(len(ids), size, not command.trash_id and len(parts.trash) > 0)
 
 
 def modification_us(parts: StateParts, mtime_ms: int, new: NewAttributes | None = None) -> int:
-    """Return the time that a command asks for (`mtime_ms` 0 is now); raise `InvalidArgument` when it is not one."""
+    """Return the mtime that a command requests (`mtime_ms` 0: now); raise `InvalidArgument` if it is out of range."""
     if not 0 <= mtime_ms <= TIME_MAX_MS:
         raise errors.InvalidArgument(f"modification time {mtime_ms} ms is not between 1970 and the year 9999")
     if new is None or new.mtime_us is None:
@@ -203,60 +204,60 @@ def modification_us(parts: StateParts, mtime_ms: int, new: NewAttributes | None 
 
 
 def require_expected(path: str, node: Node, inode: int, version: int) -> None:
-    """Raise `Conflict` unless a node has the inode and the version that a call expects; 0 is any."""
+    """Raise `Conflict` unless a node has the expected inode and version. An expected value of 0 matches anything."""
     if inode not in (0, node.inode):
-        raise errors.Conflict(f"{shown(path)} is another one by now: inode {node.inode}, {inode} was expected")
+        raise errors.Conflict(f"{shown(path)} was replaced: expected inode {inode}, found {node.inode}")
     if version not in (0, node.version if isinstance(node, File) else 0):
-        raise errors.Conflict(f"{shown(path)} changed: it has no longer version {version}; look again")
+        raise errors.Conflict(f"{shown(path)} changed: it no longer has version {version}")
 
 
 def check_subtree(node: Node, path: str) -> None:
-    """Raise `LimitExceeded` when a subtree is too large for one command that touches all of it."""
+    """Raise `LimitExceeded` if a subtree is too large for a command that visits all of it."""
     if isinstance(node, Directory) and node.file_count + node.directory_count > SUBTREE_MAX:
         raise errors.LimitExceeded(
-            f"{shown(path)} holds {node.file_count} files and {node.directory_count} directories, more than the "
-            f"{SUBTREE_MAX} that one command may touch; do it for its subdirectories one by one"
+            f"{shown(path)} has {node.file_count} files and {node.directory_count} directories, more than the limit "
+            f"of {SUBTREE_MAX} per command; run the command on each subdirectory"
         )
     count = sum(extents.count(file.extents) for file in files_below(node))
     if count > SUBTREE_EXTENTS_MAX:
         raise errors.LimitExceeded(
-            f"{shown(path)} holds {count} extents, more than the {SUBTREE_EXTENTS_MAX} that one command may touch; "
-            "do it for its subdirectories one by one"
+            f"{shown(path)} has {count} extents, more than the limit of {SUBTREE_EXTENTS_MAX} per command; "
+            "run the command on each subdirectory"
         )
 
 
-def existing(parts: StateParts, path: str) -> tuple[Place, Node]:
-    place = parts.namespace.locate(path)
-    if place.node is None:
+def existing(parts: StateParts, path: str) -> tuple[ResolvedPath, Node]:
+    resolved = parts.namespace.locate(path)
+    if resolved.node is None:
         raise errors.NotFound(f"{shown(path)} does not exist")
-    return place, place.node
+    return resolved, resolved.node
 
 
 def _are_directories(node: Node, target: Node | None) -> bool:
-    """Whether both are directories, and the second is empty: the first may take its place, as POSIX has it."""
+    """Whether both are directories and `target` is empty, in which case POSIX rename replaces `target`."""
     return isinstance(node, Directory) and isinstance(target, Directory) and not len(target.entries)
 
 
-def _check_replaceable(target: Place, node: Node, overwrite: bool) -> None:
-    """Raise `AlreadyExists` unless the target is free, or is a file that this file may replace."""
+def _check_replaceable(target: ResolvedPath, node: Node, overwrite: bool) -> None:
+    """Raise `AlreadyExists` unless the target is vacant, or both nodes are files and `overwrite` is set."""
     if target.node is None:
         return
     if isinstance(target.node, Directory) or isinstance(node, Directory):
         raise errors.AlreadyExists(
-            f"{shown(target.path)} exists already; only a file can be replaced, and only by a file"
+            f"{shown(target.path)} already exists; only a file can be replaced, and only by a file"
         )
     if not overwrite:
-        raise errors.AlreadyExists(f"{shown(target.path)} exists already; replacing it must be asked for (overwrite)")
+        raise errors.AlreadyExists(f"{shown(target.path)} already exists; use overwrite to replace it")
 
 
 def require_content(path: str, file: File) -> None:
-    """Raise `InvalidArgument` for a symbolic link, a pipe, a socket or a device: they have no content."""
+    """Raise `InvalidArgument` for a symbolic link, FIFO, socket or device, none of which has content."""
     if not file.attributes.is_regular:
         raise errors.InvalidArgument(
-            f"{shown(path)} is a symbolic link, a pipe, a socket or a device; only files have content"
+            f"{shown(path)} is a symbolic link, FIFO, socket or device; only regular files have content"
         )
 
 
-def stat_reply(place: Place) -> m.StatReply:
-    assert place.node is not None, "a reply about nothing"
-    return m.StatReply(status_of(place.path, place.node))
+def stat_reply(resolved: ResolvedPath) -> m.StatReply:
+    assert resolved.node is not None, "the path does not exist"
+    return m.StatReply(status_of(resolved.path, resolved.node))

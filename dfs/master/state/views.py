@@ -1,4 +1,4 @@
-"""Read-only answers of `MasterState` to the rest of the master."""
+"""Immutable values that `MasterState` queries return to the rest of the master."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from dfs.net.parts import FileStatus
 
 @dataclass(frozen=True, slots=True)
 class RegisteredServer:
-    """A chunk server that ever registered, alive or not."""
+    """A registered chunk server, whether live or not."""
 
     server_id: ServerId
     name: str
     address: str  # host:port
     rack: str
-    is_leaving: bool = False  # it is being drained: its replicas do not count for the goal
-    maintenance_until_ms: int = 0  # until then its silence is no loss
+    is_leaving: bool = False  # being drained: its replicas do not count towards replication goals
+    maintenance_until_ms: int = 0  # until this time, its replicas are not considered lost if it is unresponsive
 
 
 class Extent(NamedTuple):
@@ -39,18 +39,18 @@ class ExtentsView(NamedTuple):
 
 
 class ChunkView(NamedTuple):
-    """A sealed chunk of the map. `goal`: the highest replication of any file (live or in the trash) that uses it."""
+    """A sealed chunk. `goal` is the highest replication factor of any file that references it."""
 
     length: int
     crc: int
     goal: int
-    servers: tuple[ServerId, ...]  # registered replicas, by ascending id
-    reference_count: int  # extents that use it
-    is_inline: bool = False  # its bytes are in the state; it may be on some servers already
+    servers: tuple[ServerId, ...]  # servers with a registered replica, sorted by ID
+    reference_count: int  # extents that reference it
+    is_inline: bool = False  # its data is in the replicated state; some servers may already have a replica too
 
 
 class GarbageChunk(NamedTuple):
-    """A released chunk that `servers` may still hold, since `since_ms` of the state clock."""
+    """A chunk released at `since_ms` by the state clock, of which `servers` may still hold replicas."""
 
     handle: ChunkHandle
     length: int

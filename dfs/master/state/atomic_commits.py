@@ -1,7 +1,7 @@
-"""The handler of a put of many files, of which all appear at one instant or none does.
+"""The handler for `CommitTogether`, which commits many files atomically.
 
-What could refuse one of them is looked at before anything changes: places, versions, quotas of all together. Then it is
-an ordinary put of many files, in which nothing can fail any more.
+All paths, versions and the combined quota use are validated before any change. The files are then committed by
+`commit_many`, in which none of them can fail any more.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dfs.master.state.content_commands import (
     check_content,
     check_replication,
     commit_many,
-    place_of_file,
+    resolve_file,
 )
 from dfs.master.state.namespace import shown
 from dfs.master.state.nodes import stored_size_of
@@ -24,31 +24,31 @@ from dfs.paths import join
 
 
 def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitManyReply:
-    """Create or replace all files; raise what is wrong with the first that cannot be."""
+    """Create or replace all files, or raise the error of the first invalid one and change nothing."""
     replication = command.replication or parts.replication
     check_replication(replication)
     check_content(parts, command.chunks, [extent for file in command.files for extent in file.extents])
     paths = {file.path for file in command.files}
     if len(paths) != len(command.files):
-        raise InvalidArgument("a file is named twice; each can be committed once")
+        raise InvalidArgument("duplicate file path in request")
     growth: list[Growth] = []
-    made: set[str] = set()  # directories that the call makes
+    made: set[str] = set()  # parent directories that this call will create
     for file in command.files:
         modification_us(parts, file.mtime_ms, file.attributes)
-        place = place_of_file(parts, command, file.path, file.version)
-        attributes_at(place, replication, file.attributes)
-        above = "/" + "/".join(file.path.split("/")[1 : len(place.chain)])
-        names = int(place.node is None)
-        for name in place.missing:
+        resolved = resolve_file(parts, command, file.path, file.version)
+        attributes_at(resolved, replication, file.attributes)
+        above = "/" + "/".join(file.path.split("/")[1 : len(resolved.chain)])
+        names = int(resolved.node is None)
+        for name in resolved.missing:
             above = join(above, name)
             if above in paths:
-                raise NotADirectory(f"{shown(file.path)}: {shown(above)} is to be a file")
+                raise NotADirectory(f"{shown(file.path)}: the same request commits {shown(above)} as a file")
             names += above not in made
             made.add(above)
         size = sum(extent.length for extent in file.extents) * replication
-        growth.append(Growth(place, names, size - (0 if place.node is None else stored_size_of(place.node))))
+        growth.append(Growth(resolved, names, size - (0 if resolved.node is None else stored_size_of(resolved.node))))
     parts.quotas.check(growth)
     parts.require_total(sum(item.names for item in growth), sum(item.stored_size for item in growth))
     reply = commit_many(parts, command)
-    assert not reply.failures, "all was looked at"
+    assert not reply.failures, "a file failed after validation"
     return reply
