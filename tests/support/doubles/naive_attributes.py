@@ -1,7 +1,7 @@
-"""The naive judge, continued: attributes and symbolic links.
+"""The reference model of the replicated state: attributes and symbolic links.
 
-In the simplest form: a tuple that is made anew for each change, and a path that is read again from its beginning after
-each link.
+The model favours simplicity over speed. Each change builds a new attribute tuple, and path resolution restarts from the
+root after each link.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
 from dfs.paths import join, normalise, parent
 
-PRESENT = 1  # the inode or version that a call expects and that is there; any other one is not
+PRESENT = 1  # placeholder for "the current inode or version" in a precondition; any other nonzero value is a mismatch
 
 
-class Its(NamedTuple):
-    """What a node is besides its content."""
+class NaiveAttributes(NamedTuple):
+    """The attributes of a node."""
 
     mode: int
     uid: int = 0
@@ -29,28 +29,28 @@ class Its(NamedTuple):
     xattrs: tuple[tuple[str, bytes], ...] = ()
 
 
-FILE, DIRECTORY = Its(0o100644), Its(0o040755)
+FILE, DIRECTORY = NaiveAttributes(0o100644), NaiveAttributes(0o040755)
 
 
 class NaiveDirectory(int):
-    """A directory: the time of its last change, with `its`."""
+    """A directory: its mtime in milliseconds, with its attributes in `attrs`."""
 
-    its = DIRECTORY
+    attrs = DIRECTORY
 
-    def __new__(cls, mtime_ms: int, its: Its = DIRECTORY) -> NaiveDirectory:
+    def __new__(cls, mtime_ms: int, attrs: NaiveAttributes = DIRECTORY) -> NaiveDirectory:
         made = super().__new__(cls, mtime_ms)
-        made.its = its
+        made.attrs = attrs
         return made
 
 
-def changed(its: Its, new: NewAttributes | None) -> Its:
+def changed(attrs: NaiveAttributes, new: NewAttributes | None) -> NaiveAttributes:
     if new is None:
-        return its
+        return attrs
     for number in (new.mode, new.uid, new.gid):
         if number is not None and not 0 <= number <= (1 << 32) - 2:
             raise errors.InvalidArgument("number")
-    mode = its.mode if new.mode is None else its.mode & 0o170000 | new.mode & 0o7777
-    xattrs = {} if new.drops_xattrs else dict(its.xattrs)
+    mode = attrs.mode if new.mode is None else attrs.mode & 0o170000 | new.mode & 0o7777
+    xattrs = {} if new.drops_xattrs else dict(attrs.xattrs)
     for name, value in new.xattrs:
         if not name:
             raise errors.InvalidArgument("name")
@@ -63,39 +63,39 @@ def changed(its: Its, new: NewAttributes | None) -> Its:
             xattrs[name] = value
     if sum(len(name.encode()) + len(value) for name, value in xattrs.items()) > 16 * 1024:
         raise errors.LimitExceeded("xattrs")
-    uid, gid = (old if given is None else given for old, given in ((its.uid, new.uid), (its.gid, new.gid)))
-    return Its(mode, uid, gid, its.link, tuple(sorted(xattrs.items())))
+    uid, gid = (old if given is None else given for old, given in ((attrs.uid, new.uid), (attrs.gid, new.gid)))
+    return NaiveAttributes(mode, uid, gid, attrs.link, tuple(sorted(xattrs.items())))
 
 
-def created(its: Its, new: NewAttributes | None) -> Its:
-    """Return what something new is made with."""
+def created(attrs: NaiveAttributes, new: NewAttributes | None) -> NaiveAttributes:
+    """Return the attributes of a new node, given the defaults and the requested attributes."""
     uid, gid = (new and new.creator) or (0, 0)
-    return changed(its._replace(uid=uid, gid=gid), new)
+    return changed(attrs._replace(uid=uid, gid=gid), new)
 
 
-class AttributeJudge:
-    """The commands of attributes, and the way through links; the rest of the judge has the tree."""
+class AttributeModel:
+    """A mixin with the attribute commands and link resolution. `NaiveState` provides the tree."""
 
     tree: Any
 
     def _set_attributes(self: Any, command: m.SetAttributes) -> None:
         found = self._need(command.path)
         self._check_expected(found, command.inode, command.version)
-        its = changed(found.its, command.attributes)
+        attrs = changed(found.attrs, command.attributes)
         mtime_ms = found if isinstance(found, int) else found.mtime_ms
         if command.attributes.mtime_us is not None:
-            mtime_ms = self._moment(0, command.attributes)
+            mtime_ms = self._mtime(0, command.attributes)
         if isinstance(found, int):
-            self.tree[command.path] = NaiveDirectory(mtime_ms, its)
+            self.tree[command.path] = NaiveDirectory(mtime_ms, attrs)
         else:
-            found.its, found.mtime_ms = its, mtime_ms
+            found.attrs, found.mtime_ms = attrs, mtime_ms
 
     def _check_expected(self: Any, found: Any, inode: int, version: int) -> None:
         if not {inode, version} <= {0, PRESENT} or (version and isinstance(found, int)):
-            raise errors.Conflict("another inode or version is expected")
+            raise errors.Conflict("inode or version mismatch")
 
-    def _moment(self: Any, mtime_ms: int, new: NewAttributes | None) -> int:
-        """Return the time that something gets."""
+    def _mtime(self: Any, mtime_ms: int, new: NewAttributes | None) -> int:
+        """Return the mtime that a command requests, in milliseconds."""
         now_ms = self._time(mtime_ms)
         if new is None or new.mtime_us is None:
             return now_ms
@@ -117,16 +117,16 @@ class AttributeJudge:
             command.link != b""
         ):
             raise errors.InvalidArgument("type")
-        its = Its(kind | (0o777 if command.link else 0o644), link=command.link)
-        self._put(command.path, self._empty_file(created(its, new), self._moment(0, new)))
+        attrs = NaiveAttributes(kind | (0o777 if command.link else 0o644), link=command.link)
+        self._put(command.path, self._empty_file(created(attrs, new), self._mtime(0, new)))
 
     # --- links
 
     def _through_links(self: Any, command: m.Message) -> m.Message:
-        """Return a command with the paths that its paths lead to."""
+        """Return `command` with the symbolic links in its paths resolved."""
         match command:
             case m.Undelete():
-                return command  # a path of the past
+                return command  # its path refers to the time of deletion
             case m.RemoveDirectory() | m.Delete() | m.Rename() | m.MakeDirectory():
                 is_last = False
             case m.SetAttributes(is_itself=True) | m.CreateFile(is_exclusive=True):
@@ -138,17 +138,17 @@ class AttributeJudge:
             value = getattr(command, field, None)
             if isinstance(value, str):
                 is_copied_itself = isinstance(command, m.Copy) and command.recursive and field == "source"
-                changes[field] = self._led(value, is_last and not is_copied_itself)
+                changes[field] = self._resolve(value, is_last and not is_copied_itself)
             elif field == "sources" and value:
-                changes[field] = tuple(self._led(path, True) for path in value)
+                changes[field] = tuple(self._resolve(path, True) for path in value)
             elif field == "files" and value:
-                keeps_loops = isinstance(command, m.CommitMany)  # each file fails by itself
+                keeps_loops = isinstance(command, m.CommitMany)  # a loop fails only that file
                 changes[field] = tuple(
-                    msgspec.structs.replace(it, path=self._led(it.path, True, keeps_loops)) for it in value
+                    msgspec.structs.replace(it, path=self._resolve(it.path, True, keeps_loops)) for it in value
                 )
         return msgspec.structs.replace(command, **changes)
 
-    def _led(self: Any, path: str, is_last: bool, keeps_loops: bool = False) -> str:
+    def _resolve(self: Any, path: str, is_last: bool, keeps_loops: bool = False) -> str:
         asked = path
         if not path.startswith("/") or not {"", ".", ".."}.isdisjoint(path[1:].split("/")):
             return path
@@ -160,8 +160,8 @@ class AttributeJudge:
                     node = self._read(here)[0]
                 except errors.DfsError:
                     return path
-                if not isinstance(node, int) and stat.S_ISLNK(node.its.mode) and (is_last or count < len(names)):
-                    target = normalise(node.its.link.decode(), parent(here))
+                if not isinstance(node, int) and stat.S_ISLNK(node.attrs.mode) and (is_last or count < len(names)):
+                    target = normalise(node.attrs.link.decode(), parent(here))
                     path = "/".join([target.rstrip("/"), *names[count:]]) or "/"
                     break
             else:

@@ -1,7 +1,7 @@
-"""The naive judge, continued: ranges of files, snapshots and quotas.
+"""The reference model of the replicated state: byte range commands, snapshots and quotas.
 
-In the simplest form: content as lists that are sliced, a snapshot as a deep copy, a quota as a look at the result,
-which is undone when it is too much.
+The model favours simplicity over speed. File content is a list that is sliced, and a snapshot is a deep copy. Quotas
+are checked after a command, which is rolled back if it exceeded one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 @dataclass
 class NaiveSnapshot:
-    """What was below a directory, by relative path ("" is itself)."""
+    """A copy of a subtree, by relative path ("" is its root)."""
 
     created_ms: int
     tree: Tree
@@ -29,7 +29,7 @@ class NaiveSnapshot:
 
 @dataclass
 class NaiveQuota:
-    """Limits, 0 = none."""
+    """The limits of one directory; 0 means unlimited."""
 
     names: int
     stored_size: int
@@ -37,7 +37,7 @@ class NaiveQuota:
 
 @dataclass
 class NaiveWholeState(NaiveState):
-    """The judge of all commands."""
+    """The complete reference model."""
 
     snapshots: dict[str, dict[str, NaiveSnapshot]] = field(default_factory=dict)  # directory -> name -> snapshot
     quotas: dict[str, NaiveQuota] = field(default_factory=dict)
@@ -53,11 +53,14 @@ class NaiveWholeState(NaiveState):
             self.__dict__.update(before, quotas=quotas, now_ms=self.now_ms)
         return code
 
-    # --- what follows from the rest
+    # --- derived values
 
     def trees(self) -> list[Tree]:
-        shelves = self.snapshots.values()
-        return [*super().trees(), *(snapshot.tree for shelf in shelves for snapshot in shelf.values())]
+        snapshot_dirs = self.snapshots.values()
+        return [
+            *super().trees(),
+            *(snapshot.tree for snapshot_dir in snapshot_dirs for snapshot in snapshot_dir.values()),
+        ]
 
     def used(self, path: str) -> tuple[int, int]:
         """Return the names and stored bytes below a directory."""
@@ -65,19 +68,19 @@ class NaiveWholeState(NaiveState):
         return len(nodes), sum(node.size * node.replication for node in nodes if isinstance(node, NaiveFile))
 
     def _exceeds(self, path: str, quota: NaiveQuota, used: dict[int, tuple[int, int]]) -> bool:
-        """Return whether a limit is passed that was not passed, or less so, before."""
+        """Whether usage is above a limit and has grown since `used` was measured."""
         now, before = self.used(path), used.get(id(quota), (1 << 62, 1 << 62))
         limits = quota.names, quota.stored_size
         return any(
             limit and is_now > limit and is_now > was for limit, is_now, was in zip(limits, now, before, strict=True)
         )
 
-    # --- names
+    # --- namespace
 
     def _look(self, path: str, *, parents: bool = False) -> NaiveFile | int | None:
-        cut = split_snapshot(path)
-        if cut is not None:
-            raise errors.ReadOnly(path) if cut[1] else errors.InvalidName(path)
+        in_snapshot = split_snapshot(path)
+        if in_snapshot is not None:
+            raise errors.ReadOnly(path) if in_snapshot[1] else errors.InvalidName(path)
         return super()._look(path, parents=parents)
 
     def _put_one(self, path: str, file: NaiveFile) -> None:
@@ -89,18 +92,18 @@ class NaiveWholeState(NaiveState):
             raise errors.QuotaExceeded(path)
 
     def _read(self, path: str) -> tuple[NaiveFile | int, Tree]:
-        cut = split_snapshot(path)
-        if cut is None:
+        in_snapshot = split_snapshot(path)
+        if in_snapshot is None:
             return super()._read(path)
-        directory, inner = cut
+        directory, inner = in_snapshot
         if isinstance(self._need(directory), NaiveFile):
             raise errors.NotADirectory(directory)
         if directory not in self.snapshots:
             raise errors.NotFound(path)
-        shelf: Tree = {"": 0}
+        snapshot_dir: Tree = {"": 0}
         for name, snapshot in self.snapshots[directory].items():
-            shelf.update({f"/{name}{known}": node for known, node in snapshot.tree.items()})
-        return self._inside(shelf, inner)
+            snapshot_dir.update({f"/{name}{known}": node for known, node in snapshot.tree.items()})
+        return self._inside(snapshot_dir, inner)
 
     def _inside(self, tree: Tree, inner: tuple[str, ...]) -> tuple[NaiveFile | int, Tree]:
         at = ""
@@ -185,7 +188,7 @@ class NaiveWholeState(NaiveState):
         if added:
             self._set(command.target, file, file.extents + added)
         for source in () if command.keep_sources else command.sources:
-            self._cut(source)
+            self._detach(source)
 
     def _set(self, path: str, file: NaiveFile, extents: Extents) -> None:
         self.tree[path] = replace(file, extents=extents, mtime_ms=self.now_ms)
@@ -216,21 +219,21 @@ class NaiveWholeState(NaiveState):
 
     def _remove_snapshot(self, command: m.RemoveSnapshot) -> None:
         self._need_directory(command.path)
-        shelf = self.snapshots.get(command.path, {})
-        if command.name not in shelf:
+        snapshot_dir = self.snapshots.get(command.path, {})
+        if command.name not in snapshot_dir:
             raise errors.NotFound(command.name)
-        del shelf[command.name]
-        if not shelf:
+        del snapshot_dir[command.name]
+        if not snapshot_dir:
             del self.snapshots[command.path]
 
     def _restore_snapshot(self, command: m.RestoreSnapshot) -> None:
         self._need_directory(command.path)
-        shelf = self.snapshots.get(command.path, {})
-        if command.name not in shelf:
+        snapshot_dir = self.snapshots.get(command.path, {})
+        if command.name not in snapshot_dir:
             raise errors.NotFound(command.name)
         path = join(command.path, command.inner) if command.inner else command.path
         inner = split(path)[len(split(command.path)) :]
-        then, tree = self._inside(shelf[command.name].tree, inner)
+        then, tree = self._inside(snapshot_dir[command.name].tree, inner)
         if command.safety_name:
             self._check_new(command.path, command.safety_name)
             self._check_small(command.path, inner)
@@ -250,9 +253,12 @@ class NaiveWholeState(NaiveState):
             del self.quotas[known]
 
     def _check_small(self, path: str, inner: tuple[str, ...]) -> None:
-        """The directories from `path` to the parent of what is restored are small."""
+        """Raise `LimitExceeded` if a directory from `path` to the restored node's parent needs an incremental copy."""
         for name in inner:
-            if len([known for known in self.tree if known != path and parent(known) == path]) > sharing.AT_ONCE_MAX:
+            if (
+                len([known for known in self.tree if known != path and parent(known) == path])
+                > sharing.IMMEDIATE_COPY_MAX
+            ):
                 raise errors.LimitExceeded(path)
             path = join(path, name)
 
@@ -270,7 +276,7 @@ class NaiveWholeState(NaiveState):
 
 
 def _moved(table: dict[str, T], command: m.Rename) -> dict[str, T]:
-    """Return a table by path after a directory was renamed."""
+    """Return a path-keyed table with its keys updated for a directory rename."""
     source, target = command.source, command.target
     return {target + path[len(source) :] if is_below(path, source) else path: item for path, item in table.items()}
 

@@ -1,6 +1,6 @@
-"""The replicated state once more, naively: a judge for the real one.
+"""A naive reference model of the replicated state, against which tests compare the real one.
 
-Every command has its simplest form: full paths in dicts, everything recomputed by a walk.
+The model favours simplicity over speed: it keeps full paths in dicts and recomputes all derived values by scanning.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from dfs.paths import ROOT, join, parent, split
 from tests.support.doubles.naive_attributes import (
     DIRECTORY,
     FILE,
-    AttributeJudge,
-    Its,
+    AttributeModel,
+    NaiveAttributes,
     NaiveDirectory,
     changed,
     created,
@@ -37,7 +37,7 @@ class NaiveFile:
     extents: Extents
     replication: int
     mtime_ms: int
-    its: Its = FILE
+    attrs: NaiveAttributes = FILE
 
     @property
     def size(self) -> int:
@@ -46,12 +46,12 @@ class NaiveFile:
 
 @dataclass
 class NaiveChunk:
-    """A chunk with its registered replicas; references are counted when asked for."""
+    """A chunk with its registered replicas. References are counted on demand."""
 
     length: int
     crc: int
     servers: set[ServerId]
-    content: bytes = b""  # of an inline one
+    content: bytes = b""  # the data of an inline chunk
 
 
 Tree = dict[str, NaiveFile | int]  # path -> file, or the mtime of a directory
@@ -63,12 +63,12 @@ class NaiveTrash:
 
     path: str
     deleted_ms: int
-    tree: Tree  # paths below `path`, "" is itself
+    tree: Tree  # by path relative to `path`; "" is the root of the subtree
 
 
 @dataclass
-class NaiveState(AttributeJudge):
-    """`apply` returns the error code of a command, or "" after doing it."""
+class NaiveState(AttributeModel):
+    """The model of the namespace and chunk map. `apply` returns the expected error code, or "" on success."""
 
     trash_keep_ms: int
     replication: int
@@ -79,7 +79,7 @@ class NaiveState(AttributeJudge):
     chunks: dict[ChunkHandle, NaiveChunk] = field(default_factory=dict)
     garbage: dict[ChunkHandle, set[ServerId]] = field(default_factory=dict)
     servers: set[ServerId] = field(default_factory=set)
-    failures: list[tuple[int, str]] = field(default_factory=list)  # of the last call for many files
+    failures: list[tuple[int, str]] = field(default_factory=list)  # (index, code) from the last multi-file commit
     modes: dict[ServerId, tuple[bool, int]] = field(default_factory=dict)
     balance: tuple[int, int] = (0, 0)
     level: int = LEVEL_FIRST
@@ -95,10 +95,10 @@ class NaiveState(AttributeJudge):
         self._collect()
         return ""
 
-    # --- what follows from the rest
+    # --- derived values
 
     def references(self) -> dict[ChunkHandle, list[int]]:
-        """Return for each used chunk the replication of each extent that uses it."""
+        """Return, for each referenced chunk, the replication factor of each reference."""
         found: dict[ChunkHandle, list[int]] = {}
         for file in (file for tree in self.trees() for file in tree.values() if isinstance(file, NaiveFile)):
             for handle, _, _ in file.extents:
@@ -119,7 +119,7 @@ class NaiveState(AttributeJudge):
     def size_of(self, tree: Tree) -> int:
         return sum(file.size for file in tree.values() if isinstance(file, NaiveFile))
 
-    # --- names
+    # --- namespace
 
     def _look(self, path: str, *, parents: bool = False) -> NaiveFile | int | None:
         parts = split(path)
@@ -144,17 +144,17 @@ class NaiveState(AttributeJudge):
         while ancestor not in self.tree:
             missing.append(ancestor)
             ancestor = parent(ancestor)
-        its = getattr(node, "its", DIRECTORY)
+        attrs = getattr(node, "attrs", DIRECTORY)
         for directory in reversed(missing):
-            self.tree[directory] = NaiveDirectory(self.now_ms, DIRECTORY._replace(uid=its.uid, gid=its.gid))
+            self.tree[directory] = NaiveDirectory(self.now_ms, DIRECTORY._replace(uid=attrs.uid, gid=attrs.gid))
             self._stamp(parent(directory))
         if path not in self.tree:
             self._stamp(parent(path))
         self.tree[path] = node
 
     def _stamp(self, directory: str) -> None:
-        """Note that an entry of a directory came or went."""
-        self.tree[directory] = NaiveDirectory(self.now_ms, self.tree[directory].its)
+        """Update a directory's mtime after an entry was added or removed."""
+        self.tree[directory] = NaiveDirectory(self.now_ms, self.tree[directory].attrs)
 
     def _below(self, path: str) -> Tree:
         """Return the subtree at `path` by relative path."""
@@ -164,7 +164,7 @@ class NaiveState(AttributeJudge):
             if known == path or known.startswith(path.rstrip("/") + "/")
         }
 
-    def _cut(self, path: str) -> Tree:
+    def _detach(self, path: str) -> Tree:
         found = self._below(path)
         for known in found:
             del self.tree[path + known]
@@ -177,7 +177,7 @@ class NaiveState(AttributeJudge):
             return
         if found is not None:
             raise errors.AlreadyExists(command.path)
-        mtime_ms = self._moment(0, command.attributes)
+        mtime_ms = self._mtime(0, command.attributes)
         self._put(command.path, NaiveDirectory(mtime_ms, created(DIRECTORY, command.attributes)))
 
     def _remove_directory(self, command: m.RemoveDirectory) -> None:
@@ -188,7 +188,7 @@ class NaiveState(AttributeJudge):
             raise errors.NotADirectory(command.path)
         if len(self._below(command.path)) > 1:
             raise errors.DirectoryNotEmpty(command.path)
-        self._cut(command.path)
+        self._detach(command.path)
 
     def _delete(self, command: m.Delete) -> None:
         found = self._need(command.path)
@@ -197,7 +197,7 @@ class NaiveState(AttributeJudge):
             raise errors.InvalidArgument(command.path)
         if isinstance(found, int) and not command.recursive:
             raise errors.IsADirectory(command.path)
-        tree = self._cut(command.path)
+        tree = self._detach(command.path)
         if not command.skip_trash and self.trash_keep_ms:
             self.trash[self.next_trash_id] = NaiveTrash(command.path, self.now_ms, tree)
             self.next_trash_id += 1
@@ -222,15 +222,15 @@ class NaiveState(AttributeJudge):
         are_directories = isinstance(found, int) and isinstance(target, int) and len(self._below(command.target)) == 1
         if not (self.level > LEVEL_FIRST and command.overwrite and are_directories):
             self._replaceable(command.target, found, command.overwrite or command.target_version > 0)
-        tree = self._cut(command.source)
+        tree = self._detach(command.source)
         if command.target in self.tree:
-            self._cut(command.target)
+            self._detach(command.target)
         for path, node in tree.items():
             self.tree[command.target + path] = node
         self._stamp(parent(command.target))
 
     def _read(self, path: str) -> tuple[NaiveFile | int, Tree]:
-        """Return what is at a path, and all below it by relative path."""
+        """Return the node at a path, and its subtree by relative path."""
         return self._need(path), self._below(path)
 
     def _copy(self, command: m.Copy) -> None:
@@ -245,8 +245,8 @@ class NaiveState(AttributeJudge):
         self._replaceable(command.target, found, command.overwrite)
         is_new = command.target not in self.tree
         for path, node in tree.items():
-            is_file, its = isinstance(node, NaiveFile), getattr(node, "its", DIRECTORY)
-            copied = replace(node, mtime_ms=self.now_ms) if is_file else NaiveDirectory(self.now_ms, its)
+            is_file, attrs = isinstance(node, NaiveFile), getattr(node, "attrs", DIRECTORY)
+            copied = replace(node, mtime_ms=self.now_ms) if is_file else NaiveDirectory(self.now_ms, attrs)
             self.tree[command.target + path] = copied
         if is_new:
             self._stamp(parent(command.target))
@@ -257,14 +257,14 @@ class NaiveState(AttributeJudge):
         if isinstance(found, NaiveFile):
             found.mtime_ms = mtime_ms
         elif found is not None:
-            self.tree[command.path] = NaiveDirectory(mtime_ms, found.its)
+            self.tree[command.path] = NaiveDirectory(mtime_ms, found.attrs)
         elif command.no_create:
             raise errors.NotFound(command.path)
         else:
             self._put(command.path, self._empty_file(created(FILE, command.attributes), mtime_ms))
 
-    def _empty_file(self, its: Its, mtime_ms: int) -> NaiveFile:
-        return NaiveFile([], self.replication, mtime_ms, its)
+    def _empty_file(self, attrs: NaiveAttributes, mtime_ms: int) -> NaiveFile:
+        return NaiveFile([], self.replication, mtime_ms, attrs)
 
     def _time(self, mtime_ms: int) -> int:
         if not 0 <= mtime_ms <= 253_402_300_799_999:
@@ -308,13 +308,13 @@ class NaiveState(AttributeJudge):
 
     def _commit_file(self, command: m.CommitFile) -> None:
         replication = self._goal(command.replication or self.replication)
-        mtime_ms = self._moment(command.mtime_ms, command.attributes)
+        mtime_ms = self._mtime(command.mtime_ms, command.attributes)
         found = self._look(command.path, parents=command.parents)
         self._need_content(command.path, found)
         self._check_overwrite(found, command.version, command.overwrite)
         extents = self._content(command.chunks, command.extents)
         self._learn(command.chunks)
-        self._put(command.path, NaiveFile(extents, replication, mtime_ms, self._its(found, command.attributes)))
+        self._put(command.path, NaiveFile(extents, replication, mtime_ms, self._attributes(found, command.attributes)))
 
     def _check_overwrite(self, found: NaiveFile | int | None, version: int, overwrite: bool) -> None:
         if version:
@@ -325,11 +325,11 @@ class NaiveState(AttributeJudge):
     def _need_content(self, path: str, found: NaiveFile | int | None) -> None:
         if isinstance(found, int):
             raise errors.IsADirectory(path)
-        if found is not None and found.its.mode & 0o170000 != 0o100000:
+        if found is not None and found.attrs.mode & 0o170000 != 0o100000:
             raise errors.InvalidArgument(path)
 
-    def _its(self, found: NaiveFile | None, new: parts.NewAttributes | None) -> Its:
-        return created(FILE, new) if found is None else changed(found.its, new)
+    def _attributes(self, found: NaiveFile | None, new: parts.NewAttributes | None) -> NaiveAttributes:
+        return created(FILE, new) if found is None else changed(found.attrs, new)
 
     def _commit_many(self, command: m.CommitMany) -> None:
         if len(command.files) > m.PACKED_FILES_MAX:
@@ -338,18 +338,18 @@ class NaiveState(AttributeJudge):
         extents = self._content(command.chunks, tuple(extent for file in command.files for extent in file.extents))
         self._learn(command.chunks)
         self.failures = []
-        done: set[str] = set()  # whose versions are others by now
+        done: set[str] = set()  # paths that this call has committed, so that their versions have changed
         for index, file in enumerate(command.files):
-            own, extents = extents[: len(file.extents)], extents[len(file.extents) :]
+            file_extents, extents = extents[: len(file.extents)], extents[len(file.extents) :]
             try:
-                mtime_ms = self._moment(file.mtime_ms, file.attributes)
+                mtime_ms = self._mtime(file.mtime_ms, file.attributes)
                 found = self._look(file.path, parents=command.parents)
                 self._need_content(file.path, found)
                 self._check_overwrite(found, file.version << (file.path in done), command.overwrite)
-                its, goal = self._its(found, file.attributes), replication
-                if file.version and file.attributes is None and self.level > LEVEL_FIRST:  # only its chunk is another
+                attrs, goal = self._attributes(found, file.attributes), replication
+                if file.version and file.attributes is None and self.level > LEVEL_FIRST:  # a repack
                     mtime_ms, goal = found.mtime_ms, found.replication
-                self._put_one(file.path, NaiveFile(own, goal, mtime_ms, its))
+                self._put_one(file.path, NaiveFile(file_extents, goal, mtime_ms, attrs))
                 done.add(file.path)
             except errors.DfsError as error:
                 self.failures.append((index, error.code))
@@ -362,13 +362,15 @@ class NaiveState(AttributeJudge):
             raise errors.InvalidArgument("twice")
         files = []
         for file in command.files:
-            mtime_ms = self._moment(file.mtime_ms, file.attributes)
+            mtime_ms = self._mtime(file.mtime_ms, file.attributes)
             found = self._look(file.path, parents=command.parents)
             self._need_content(file.path, found)
             is_new = file.version == m.ABSENT
             self._check_overwrite(found, 0 if is_new else file.version, command.overwrite and not is_new)
-            own, extents = extents[: len(file.extents)], extents[len(file.extents) :]
-            files.append((file.path, NaiveFile(own, replication, mtime_ms, self._its(found, file.attributes))))
+            file_extents, extents = extents[: len(file.extents)], extents[len(file.extents) :]
+            files.append(
+                (file.path, NaiveFile(file_extents, replication, mtime_ms, self._attributes(found, file.attributes)))
+            )
             above = parent(file.path)
             while above not in self.tree:
                 if above in paths:
@@ -392,8 +394,8 @@ class NaiveState(AttributeJudge):
         extents = self._content(command.chunks, command.extents)
         self._learn(command.chunks)
         if found is None:
-            its = created(FILE, command.attributes)
-            self._put(command.path, NaiveFile(extents, self.replication, self.now_ms, its))
+            attrs = created(FILE, command.attributes)
+            self._put(command.path, NaiveFile(extents, self.replication, self.now_ms, attrs))
         elif extents:
             self._put(command.path, replace(found, extents=found.extents + extents, mtime_ms=self.now_ms))
 
@@ -413,20 +415,20 @@ class NaiveState(AttributeJudge):
     # --- trash
 
     def _undelete(self, command: m.Undelete) -> None:
-        paths = command.path, self._led(command.path, False)
+        paths = command.path, self._resolve(command.path, False)
         same = [number for number, entry in self.trash.items() if entry.path in paths]
         number = command.trash_id or max(same, default=0)
         if number not in self.trash:
             raise errors.NotFound(command.path)
         if self.trash[number].path not in paths:
             raise errors.InvalidArgument(command.path)
-        place = self._led(self.trash[number].path, False)
-        if self._look(place, parents=True) is not None:
-            raise errors.AlreadyExists(place)
+        target = self._resolve(self.trash[number].path, False)
+        if self._look(target, parents=True) is not None:
+            raise errors.AlreadyExists(target)
         tree = self.trash.pop(number).tree
-        self._put(place, tree.pop(""))
+        self._put(target, tree.pop(""))
         for path, node in tree.items():
-            self.tree[place + path] = node
+            self.tree[target + path] = node
 
     def _empty_trash(self, command: m.EmptyTrash) -> None:
         if command.trash_id and command.trash_id not in self.trash:
@@ -434,7 +436,7 @@ class NaiveState(AttributeJudge):
         for number in [command.trash_id] if command.trash_id else list(self.trash):
             del self.trash[number]
 
-    # --- duties
+    # --- the leader's internal commands
 
     def _move_inline(self, command: Any) -> None:
         for move in command.moves:

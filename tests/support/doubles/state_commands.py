@@ -1,4 +1,4 @@
-"""Random commands for the replicated state, and the whole of a state as plain values."""
+"""A random command generator for the replicated state, and helpers that read a state into plain values."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from dfs.master.state.commands import (
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import join
-from tests.support.doubles.naive_attributes import PRESENT, Its
+from tests.support.doubles.naive_attributes import PRESENT, NaiveAttributes
 from tests.support.doubles.naive_snapshots import NaiveWholeState
 from tests.support.doubles.naive_state import NaiveFile
 
@@ -45,15 +45,15 @@ BAD_PATHS = ["", "a", "/a//b", "/..", "/a/", "/\0", "/" + "x" * 256]
 
 
 class Chooser:
-    """Draws commands that mean something in the present tree: most touch what is there, some are broken in one way.
+    """Generates random commands for the model's current tree. Most target existing paths; some have a single defect.
 
-    `rng` is a seeded Random, or hypothesis's, which shrinks. `present`: what a call says that expects the inode or the
-    version that is there; PRESENT for those who give their commands to `with_present`.
+    `rng` is a seeded `Random`, or Hypothesis's shrinking one. `present` is the value used for a precondition that is
+    meant to hold. Pass `PRESENT` if the commands will go through `with_present`.
     """
 
-    def __init__(self, rng: Random, judge: NaiveWholeState, *, present: int = 0) -> None:
+    def __init__(self, rng: Random, model: NaiveWholeState, *, present: int = 0) -> None:
         self.rng = rng
-        self.judge = judge
+        self.model = model
         self.expected = [0] * 9 + [present] * 9 + [1 << 40]
         self.next_number = 1
 
@@ -68,9 +68,9 @@ class Chooser:
             self.ranges,
             self.snapshots,
             self.snapshots,
-            self.duty,
+            self.internal_command,
             self.moves,
-            *([self.attributes, self.attributes, self.conditions] if self.judge.level >= LEVEL_ATTRIBUTES else []),
+            *([self.attributes, self.attributes, self.conditions] if self.model.level >= LEVEL_ATTRIBUTES else []),
         ]
         what = rng.choice(kinds)()
         return what, rng.choice(SESSIONS), rng.choice([0, 1, 700, 2_000]), rng.choice(["", "", "replay", "reload"])
@@ -80,7 +80,7 @@ class Chooser:
 
     def path(self, *, fresh: bool = False) -> str:
         rng = self.rng
-        known = sorted(self.judge.tree)
+        known = sorted(self.model.tree)
         path = rng.choice(known[1:] or known)
         mode = rng.randrange(20)
         if mode == 0:
@@ -90,7 +90,7 @@ class Chooser:
         if mode == 2:
             return join(join(path, rng.choice(NAMES)), rng.choice(NAMES))
         if mode < 8 or (fresh and mode < 16):
-            directories = [known for known in known if isinstance(self.judge.tree[known], int)]
+            directories = [known for known in known if isinstance(self.model.tree[known], int)]
             return join(rng.choice(directories), rng.choice(NAMES))
         return path
 
@@ -129,7 +129,7 @@ class Chooser:
         return self.rng.choice(makers)
 
     def attributes(self) -> Callable[[parts.CallId], m.Message]:
-        """Draw a change of attributes, a new file with some, or a link."""
+        """Generate an attribute change, a new file with attributes, or a symbolic link."""
         rng, new, path, fresh = self.rng, self.new_attributes(), self.path(), self.path(fresh=True)
         chunks, extents = self.chunks_and_extents()
         x, y = self.flag(), self.flag()
@@ -152,8 +152,8 @@ class Chooser:
         return rng.choice(makers)
 
     def conditions(self) -> Callable[[parts.CallId], m.Message]:
-        """Draw a change that expects what is there, mostly of a file."""
-        rng, tree = self.rng, self.judge.tree
+        """Generate a command with an inode or version precondition, usually on a file."""
+        rng, tree = self.rng, self.model.tree
         files = [known for known in tree if isinstance(tree[known], NaiveFile)] or ["/"]
         path, target = (self.path() if rng.random() < 0.2 else rng.choice(files) for _ in range(2))
         inode, version, other = (rng.choice(self.expected) for _ in range(3))
@@ -187,21 +187,21 @@ class Chooser:
         )
 
     def packed(self, extents: tuple[parts.NewExtent, ...]) -> tuple[parts.PackedFile, ...]:
-        """Deal the extents out to files: new, existing, impossible ones, and the same one twice."""
+        """Distribute the extents over files with new, existing, invalid and duplicate paths."""
         rng = self.rng
         files: list[parts.PackedFile] = []
         while extents or rng.random() < 0.3:
             count = rng.randint(0, 2)
             version, mtime_ms = rng.choice([*self.expected, m.ABSENT]), rng.choice([0, 0, 9, -1])
             path = rng.choice(files).path if files and rng.random() < 0.2 else self.path(fresh=True)
-            new = self.new_attributes() if self.judge.level >= LEVEL_ATTRIBUTES and self.flag() else None
+            new = self.new_attributes() if self.model.level >= LEVEL_ATTRIBUTES and self.flag() else None
             files.append(parts.PackedFile(path, extents[:count], mtime_ms, version, new))
             extents = extents[count:]
         return tuple(files)
 
     def ranges(self) -> Callable[[parts.CallId], m.Message]:
-        """Draw a truncate, an overwrite or a concat."""
-        rng, path, tree = self.rng, self.path(), self.judge.tree
+        """Generate a truncate, overwrite or concat command."""
+        rng, path, tree = self.rng, self.path(), self.model.tree
         node = tree.get(path)
         size = node.size if isinstance(node, NaiveFile) else 5
         offset = rng.choice([0, size, size + 1, size + 7, -1, *[rng.randint(0, size) for _ in range(8)]])
@@ -221,9 +221,9 @@ class Chooser:
         return rng.choice(makers)
 
     def snapshots(self) -> Callable[[parts.CallId], m.Message]:
-        """Draw a command of snapshots or quotas, or a copy out of a snapshot, or a try to change one."""
-        rng, judge = self.rng, self.judge
-        known = [(path, name) for path, shelf in judge.snapshots.items() for name in shelf]
+        """Generate a snapshot or quota command, a copy from a snapshot, or an attempt to modify a snapshot."""
+        rng, model = self.rng, self.model
+        known = [(path, name) for path, snapshot_dir in model.snapshots.items() for name in snapshot_dir]
         path, name = rng.choice(known) if known and rng.random() < 0.8 else (self.path(), rng.choice(["s", "t", "."]))
         inner = self.inner(path, name)
         inside = "/".join([path.rstrip("/"), ".snapshot", *[name][: rng.choice([1, 1, 1, 0])]])
@@ -249,13 +249,13 @@ class Chooser:
         return rng.choice(makers)
 
     def inner(self, path: str, name: str) -> str:
-        """Return a relative path in a snapshot, or one that is not there."""
-        snapshot = self.judge.snapshots.get(path, {}).get(name)
+        """Return a relative path that may or may not exist in the snapshot."""
+        snapshot = self.model.snapshots.get(path, {}).get(name)
         known = sorted(snapshot.tree) if snapshot else []
         return self.rng.choice([*known, "/a", "/a/b"])[1:]
 
     def handle(self) -> ChunkHandle:
-        """Return an old handle of any fate. None is 0: that is a hole's, and no master draws it."""
+        """Return a previously used handle, which may be live, garbage or unknown. Handle 0 is reserved for holes."""
         return ChunkHandle(self.rng.randrange(1, max(2, self.next_number)).to_bytes(16, "big"))
 
     def chunks_and_extents(self) -> tuple[tuple[parts.NewChunk, ...], tuple[parts.NewExtent, ...]]:
@@ -274,7 +274,7 @@ class Chooser:
                 offset = rng.randrange(length)
                 extents.append(parts.NewExtent(index, offset, rng.randint(1, length - offset)))
             extents.append(parts.NewExtent(index, 0, length))
-        if self.judge.level >= LEVEL_HOLES and rng.random() < 0.2:
+        if self.model.level >= LEVEL_HOLES and rng.random() < 0.2:
             extents.append(parts.NewExtent(-1, rng.choice([0, 0, 0, 1]), rng.choice([1, 5, 9, 0])))
         rng.shuffle(extents)
         if chunks and rng.random() < 0.15:
@@ -305,7 +305,7 @@ class Chooser:
             chunks[0] = rng.choice(wrong_chunks)
 
     def trash(self) -> Callable[[parts.CallId], m.Message]:
-        rng, trash = self.rng, self.judge.trash
+        rng, trash = self.rng, self.model.trash
         number = rng.choice([*trash, 99, -1])
         path = trash[number].path if number in trash and rng.random() < 0.9 else self.path()
         if rng.random() < 0.6:
@@ -315,21 +315,21 @@ class Chooser:
         return lambda call: m.EmptyTrash(call, rng.choice([0, number, number]))
 
     def moves(self) -> m.Message:
-        """Leave inline chunks to servers that have them, or have not, and others that have been there for long."""
-        rng, chunks = self.rng, self.judge.chunks
+        """Generate a `MoveInline` for inline and ordinary chunks, listing servers with and without a replica."""
+        rng, chunks = self.rng, self.model.chunks
         moves = []
         for handle in (*rng.sample(sorted(chunks), rng.randint(0, len(chunks))), self.handle()):
             has_it = handle in chunks and rng.random() < 0.5
-            known = sorted(chunks[handle].servers if has_it else self.judge.servers)
+            known = sorted(chunks[handle].servers if has_it else self.model.servers)
             known += [STRANGER] if rng.random() < 0.02 else []
             moves.append(InlineMove(handle, tuple(rng.sample(known, min(len(known), rng.randint(0, 3))))))
         return MoveInline(tuple(moves))
 
-    def duty(self) -> m.Message:
+    def internal_command(self) -> m.Message:
         rng = self.rng
         server_id = rng.choice([*SERVERS, STRANGER])
         handles = [self.handle() for _ in range(rng.randrange(8))]
-        chunks = self.judge.chunks
+        chunks = self.model.chunks
         changes = [
             ReplicaChange(handle, self.flag(), chunks[handle].length if handle in chunks else 1, handle[15] * 7)
             for handle in handles
@@ -352,7 +352,7 @@ class Chooser:
 
 
 def with_present(state: MasterState, command: m.Message) -> m.Message:
-    """Return a command with the inodes and versions that are there, where it expects PRESENT ones."""
+    """Return `command` with each `PRESENT` placeholder replaced by the actual inode or version."""
     try:
         found: Any = state.followed(command)
     except DfsError:
@@ -376,7 +376,7 @@ def with_present(state: MasterState, command: m.Message) -> m.Message:
 
 def _present(state: MasterState, path: str, field: str) -> int:
     try:
-        return getattr(state.stat(path), field) or PRESENT  # which no file has
+        return getattr(state.stat(path), field) or PRESENT  # no file has this inode or version
     except DfsError:
         return PRESENT
 
@@ -384,7 +384,7 @@ def _present(state: MasterState, path: str, field: str) -> int:
 def tree_of(state: MasterState, root: str = "") -> dict[str, object]:
     """Read a whole tree through the public queries, in small pages; return it by path relative to `root`."""
     top = state.stat(root or "/", with_xattrs=True)
-    found: dict[str, object] = {"/": (top.mtime_ms, _its(top))}
+    found: dict[str, object] = {"/": (top.mtime_ms, _attributes(top))}
     todo = ["/"]
     while todo:
         directory = todo.pop()
@@ -394,16 +394,16 @@ def tree_of(state: MasterState, root: str = "") -> dict[str, object]:
             for entry in entries:
                 after, path = entry.path, f"{directory.rstrip('/')}/{entry.path}"
                 if entry.kind is parts.Kind.DIRECTORY:
-                    found[path] = entry.mtime_ms, _its(entry)
+                    found[path] = entry.mtime_ms, _attributes(entry)
                     todo.append(path)
                 else:
                     extents = _extents_of(state, root + path, entry) if stat.S_ISREG(entry.mode) else []
-                    found[path] = extents, entry.replication, entry.mtime_ms, _its(entry)
+                    found[path] = extents, entry.replication, entry.mtime_ms, _attributes(entry)
     return found
 
 
-def _its(entry: parts.FileStatus) -> Its:
-    return Its(entry.mode, entry.uid, entry.gid, entry.link, entry.xattrs)
+def _attributes(entry: parts.FileStatus) -> NaiveAttributes:
+    return NaiveAttributes(entry.mode, entry.uid, entry.gid, entry.link, entry.xattrs)
 
 
 def _extents_of(state: MasterState, path: str, entry: parts.FileStatus) -> list[tuple[ChunkHandle, int, int]]:
@@ -420,20 +420,20 @@ def _extents_of(state: MasterState, path: str, entry: parts.FileStatus) -> list[
 
 
 def without_sessions(state: MasterState) -> list[object]:
-    """Return all that is dumped but sessions, shared subtrees written out: a failed command may end the sharing."""
+    """Return the checkpoint rows without sessions. Shared subtrees are expanded: a failed command may unshare them."""
     pieces = [msgspec.msgpack.decode(piece) for piece in state.dump()][1:-1]
     nodes = [row for tag, rows in pieces if tag == 4 for row in rows]
     nodes += [[*node, rest] for tag, rows in pieces if tag == 15 for node, *rest in rows]
-    trees = _written_out(nodes)
+    trees = _nest_rows(nodes)
     return [*[row for tag, rows in pieces if tag not in (4, 6, 15, 16) for row in rows], trees]
 
 
-def _written_out(rows: list[list[Any]]) -> list[Any]:
-    """Nest the rows of nodes: (depth, name, inode, mtime, version, replication, ...); a directory has replication 0."""
+def _nest_rows(rows: list[list[Any]]) -> list[Any]:
+    """Nest node rows (depth, name, inode, mtime, version, replication, ...) into trees. Replication 0: a directory."""
     top: list[Any] = []
     stack = [top]
     directories: list[list[Any]] = []
-    is_copy = False  # of a shared directory, in the making: a failed command may begin one
+    is_copy = False  # incremental copies are skipped, because a failed command may start one
     for depth, *fields in rows:
         is_copy = fields[0] == "separation" if depth == 0 else is_copy
         if is_copy:

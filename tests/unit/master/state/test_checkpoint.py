@@ -1,4 +1,4 @@
-"""Does a dump hold everything, in bounded pieces, and is a damaged one refused whole?"""
+"""Checkpoints of the replicated state: completeness, bounded piece size, incremental loading and damage detection."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SESSION = SessionId(b"s" * 16)
 
 
 def _filled(files: int = 12) -> MasterState:
-    """Return a state with something in every table."""
+    """Return a state with servers, files, garbage, trash entries and sessions."""
     state, rng = MasterState(), Random(1)
     servers = [ServerId(bytes([number]) * 16) for number in range(1, 5)]
     for server_id in servers:
@@ -51,7 +51,7 @@ def _filled(files: int = 12) -> MasterState:
     return state
 
 
-def test_a_loaded_state_answers_like_the_dumped_one() -> None:
+def test_loaded_state_equals_dumped_state() -> None:
     state, other = _filled(), MasterState()
     other.load(state.dump())
     other.check_invariants()
@@ -65,7 +65,7 @@ def test_a_loaded_state_answers_like_the_dumped_one() -> None:
     assert [server.is_leaving for server in other.servers()] == [False, True, False, False]
 
 
-def test_a_state_answers_and_changes_while_another_is_loaded_beside_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_stays_usable_during_incremental_load(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint, "PIECE_SIZE", 500)
     pieces = list(_filled(60).dump())
     state = MasterState()
@@ -77,19 +77,17 @@ def test_a_state_answers_and_changes_while_another_is_loaded_beside_it(monkeypat
         state.apply(steps, PutServer(server_id, f"name-{steps}", "h:1", "r"))
         assert [server.name for server in state.servers()] == [f"name-{steps}"]
         assert state.space(None).file_count == 0
-    assert steps == len(pieces), "each piece is a step of its own"
+    assert steps == len(pieces), "each step loads one piece"
     loading.install()
     assert list(state.dump()) == pieces
     state.check_invariants()
     while not loading.step():
-        assert list(state.dump()) == pieces, "the old state is taken apart, the new one is not touched"
+        assert list(state.dump()) == pieces, "freeing the old state must not affect the new one"
     state.check_invariants()
 
 
 @pytest.mark.parametrize("cut", ["short", "bit", "middle"])
-def test_a_damaged_dump_changes_nothing_in_whichever_step_it_is_found(
-    cut: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_damage_found_in_any_load_step_changes_nothing(cut: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint, "PIECE_SIZE", 500)
     pieces, state = list(_filled(60).dump()), _filled(3)
     before = list(state.dump())
@@ -110,8 +108,8 @@ def test_a_damaged_dump_changes_nothing_in_whichever_step_it_is_found(
     assert list(state.dump()) == before
 
 
-def test_all_of_a_replaced_state_is_taken_apart_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parts_module, "TAKEN_APART_STEP", 10)
+def test_replaced_state_is_freed_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(parts_module, "FREE_STEP_MAX", 10)
     state, empty = _filled(400), MasterState()
     old = state._parts
     root = old.namespace.root
@@ -130,9 +128,9 @@ def test_all_of_a_replaced_state_is_taken_apart_in_bounded_steps(monkeypatch: py
     assert list(old.chunks.garbage()) == []
 
 
-def test_snapshots_and_copies_in_the_making_go_with_a_replaced_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parts_module, "TAKEN_APART_STEP", 10)
-    monkeypatch.setattr(sharing, "AT_ONCE_MAX", 3)
+def test_replaced_state_frees_snapshots_and_pending_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(parts_module, "FREE_STEP_MAX", 10)
+    monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 3)
     monkeypatch.setattr(sharing, "STEP_MAX", 4)
     state = _filled(60)
     calls = (parts.CallId(SessionId(bytes([number]) * 16), 1, 1) for number in range(200, 256))
@@ -142,7 +140,7 @@ def test_snapshots_and_copies_in_the_making_go_with_a_replaced_state(monkeypatch
     state.apply(60_002, m.Touch(next(calls), "/d2/sub/00000002"))
     pieces = list(state.dump())
     old = state._parts
-    (made,) = [separation.made.entries for separation in old.sharing.separations.values()]
+    (made,) = [pending.made.entries for pending in old.sharing.pending_copies.values()]
     tops = [old.namespace.root, *(root for _, _, _, root in old.snapshots.roots())]
     tables = [node.entries for top in tops for node in walk(top) if isinstance(node, Directory)]
     assert len(made) == 4
@@ -157,7 +155,7 @@ def test_snapshots_and_copies_in_the_making_go_with_a_replaced_state(monkeypatch
     try:
         while not loading.step():
             assert list(state.dump()) == pieces
-        assert gone() is None, "nothing of it waits for the garbage collector"
+        assert gone() is None, "the old state must be freed without the garbage collector"
     finally:
         gc.enable()
     assert not any(len(table) for table in [made, *tables])
@@ -165,7 +163,7 @@ def test_snapshots_and_copies_in_the_making_go_with_a_replaced_state(monkeypatch
     state.check_invariants()
 
 
-def test_a_loading_that_is_given_up_leaves_nothing_to_the_garbage_collector() -> None:
+def test_cancelled_load_is_freed_without_gc() -> None:
     loading = MasterState().begin_load(_filled(60).dump())
     gc.disable()
     try:
@@ -178,14 +176,14 @@ def test_a_loading_that_is_given_up_leaves_nothing_to_the_garbage_collector() ->
         gc.enable()
 
 
-def test_a_dump_in_the_order_of_an_earlier_version_is_loaded() -> None:
+def test_checkpoint_with_chunks_in_commit_order_loads() -> None:
     state = _filled(60)
     pieces = list(state.dump())
     decoder = msgspec.msgpack.Decoder(checkpoint_rows.Chunks)
     (place,) = [number for number, piece in enumerate(pieces) if piece[:2] == b"\x92\x02"]
     rows = decoder.decode(pieces[place]).rows
     assert [row.handle[0] for row in rows] == sorted(row.handle[0] for row in rows)
-    Random(2).shuffle(rows)  # they stood in the order of their commits
+    Random(2).shuffle(rows)  # older checkpoints list chunks in commit order
     pieces[place] = msgspec.msgpack.encode(checkpoint_rows.Chunks(rows))
     other = MasterState()
     other.load(pieces)
@@ -194,7 +192,7 @@ def test_a_dump_in_the_order_of_an_earlier_version_is_loaded() -> None:
     assert dict(other.chunks.chunks()) == dict(state.chunks.chunks())
 
 
-def test_an_empty_state_can_be_dumped_and_loaded_over_a_full_one() -> None:
+def test_empty_checkpoint_replaces_a_full_state() -> None:
     empty, other = MasterState(trash_keep_ms=5, replication=2), _filled()
     other.load(empty.dump())
     assert list(other.dump()) == list(empty.dump())
@@ -225,7 +223,7 @@ def test_the_results_of_a_session_may_span_pieces(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     "damage", ["cut", "first", "missing", "swapped", "twice", "after the end", "garbage", "nothing"]
 )
-def test_a_damaged_dump_is_refused_and_changes_nothing(damage: str) -> None:
+def test_damaged_checkpoint_is_refused_and_changes_nothing(damage: str) -> None:
     pieces = list(_filled().dump())
     broken = {
         "cut": pieces[:-1],
@@ -239,13 +237,13 @@ def test_a_damaged_dump_is_refused_and_changes_nothing(damage: str) -> None:
     }[damage]
     state = _filled(5)
     before = list(state.dump())
-    with pytest.raises(StorageCorrupt, match="damaged or of another version"):
+    with pytest.raises(StorageCorrupt, match="damaged or has an unsupported format"):
         state.load(broken)
     assert list(state.dump()) == before
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_flipped_byte_is_damage_or_looks_like_another_version(seed: int) -> None:
+def test_bit_flip_raises_only_corruption_or_version_errors(seed: int) -> None:
     pieces, rng, refused = list(_filled().dump()), Random(seed), 0
     for _ in range(150):
         number = rng.randrange(len(pieces))
@@ -259,7 +257,7 @@ def test_a_flipped_byte_is_damage_or_looks_like_another_version(seed: int) -> No
     assert refused > 40
 
 
-def test_applying_during_a_dump_is_noticed() -> None:
+def test_apply_during_dump_is_detected() -> None:
     state = _filled()
     pieces = state.dump()
     next(pieces)
@@ -268,7 +266,7 @@ def test_applying_during_a_dump_is_noticed() -> None:
         next(pieces)
 
 
-def test_a_dump_from_before_modes_and_balance_is_loaded() -> None:
+def test_checkpoint_without_balance_fields_loads() -> None:
     state, other = MasterState(), MasterState()
     state.apply(1_000, PutServer(ServerId(b"s" * 16), "c", "h:1", "r"))
     pieces = list(state.dump())

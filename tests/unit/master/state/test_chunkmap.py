@@ -1,4 +1,4 @@
-"""Does the chunk map stay true to itself while it is walked in pieces, and is it invisible to the garbage collector?"""
+"""The chunk map: sharded scans, iteration order, reference counting and memory use."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def filled(count: int, seed: int = 1) -> tuple[ChunkMap, list[ChunkHandle], Rand
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_walk_meets_every_chunk_that_is_there_from_its_begin_to_its_end(seed: int) -> None:
+def test_scan_yields_every_chunk_that_exists_throughout(seed: int) -> None:
     chunks, handles, rng = filled(2000, seed)
     gone, met, on_one = set(), [], []
     for piece, held in zip(chunks.handles(), chunks.handles_on(SERVERS[0]), strict=True):
@@ -34,20 +34,20 @@ def test_a_walk_meets_every_chunk_that_is_there_from_its_begin_to_its_end(seed: 
             gone.add(victim)
         chunks.add(ChunkHandle(rng.randbytes(16)), 1, 5, SERVERS[:1], 1, 1)
     assert gone
-    assert len(met) == len(set(met)), "a handle is met once"
+    assert len(met) == len(set(met)), "a handle was yielded twice"
     assert set(handles) - gone <= set(met)
     lasting = {h for h, chunk in chunks.chunks() if h in set(handles) and SERVERS[0] in chunk.replicas.servers}
     assert lasting <= set(on_one)
 
 
-def test_no_piece_of_a_walk_is_large() -> None:
+def test_scan_batches_are_small() -> None:
     chunks, handles, _ = filled(20_000)
     sizes = [len(piece) for piece in chunks.handles()]
     assert sum(sizes) == len(handles)
     assert max(sizes) < 20_000 / 100
 
 
-def test_chunks_stand_in_an_order_that_a_reload_repeats() -> None:
+def test_iteration_order_survives_reload() -> None:
     chunks, _, _ = filled(3000)
     other = ChunkMap()
     for handle, chunk in chunks.chunks():
@@ -56,7 +56,7 @@ def test_chunks_stand_in_an_order_that_a_reload_repeats() -> None:
     assert sorted(other.tallies(None)) == sorted(chunks.tallies(None))
 
 
-def test_garbage_may_be_looked_at_from_the_middle_on() -> None:
+def test_garbage_can_be_listed_from_an_offset() -> None:
     chunks, handles, _ = filled(50)
     for now_ms, handle in enumerate(handles):
         chunks.dereference(handle, 3, now_ms)
@@ -65,7 +65,7 @@ def test_garbage_may_be_looked_at_from_the_middle_on() -> None:
     assert (len(chunks), list(chunks.tallies(None))) == (0, [])
 
 
-def test_an_extent_whose_replication_changes_counts_as_one_counted_anew() -> None:
+def test_replication_change_keeps_reference_counts_exact() -> None:
     rng = Random(4)
     chunks, handles, _ = filled(20)
     expected = {handle: {3: 1} for handle in handles}
@@ -77,7 +77,7 @@ def test_an_extent_whose_replication_changes_counts_as_one_counted_anew() -> Non
             chunks.reference(handle, new)
         else:
             old = rng.choice(list(levels))
-            chunks.renew(handle, old, new)
+            chunks.change_replication(handle, old, new)
             levels[old] -= 1
         levels[new] = levels.get(new, 0) + 1
         expected[handle] = {level: count for level, count in levels.items() if count}
@@ -85,7 +85,7 @@ def test_an_extent_whose_replication_changes_counts_as_one_counted_anew() -> Non
     chunks.check_invariants(expected)
 
 
-def test_a_handle_of_no_bytes_is_unknown_and_harms_nothing() -> None:
+def test_empty_handle_is_treated_as_unknown() -> None:
     chunks, _, _ = filled(5)
     empty = ChunkHandle(b"")
     chunks.drop_replica(empty, SERVERS[0])
@@ -95,7 +95,7 @@ def test_a_handle_of_no_bytes_is_unknown_and_harms_nothing() -> None:
     assert len(chunks) == 5
 
 
-def test_chunks_are_none_of_the_garbage_collectors_business() -> None:
+def test_chunks_are_not_tracked_by_gc() -> None:
     chunks, handles, _ = filled(2000)
     for handle in handles[::2]:
         chunks.dereference(handle, 3, 9)
@@ -105,7 +105,7 @@ def test_chunks_are_none_of_the_garbage_collectors_business() -> None:
     assert not any(gc.is_tracked(chunk) for _, chunk in chunks.chunks())
 
 
-def test_servers_are_kept_once_however_many_sets_name_them() -> None:
+def test_server_ids_are_interned() -> None:
     rng, chunks = Random(1), ChunkMap()
     for _ in range(200):
         servers = [ServerId(bytes(bytearray(server_id))) for server_id in rng.sample(SERVERS, 3)]

@@ -1,4 +1,4 @@
-"""Does a directory's sorted table behave as a sorted dict, from no entry to many blocks?"""
+"""The sorted entry table of a directory, compared with a dict, and the packed extent list of a file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dfs.master.state.views import Extent
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_table_agrees_with_a_dict_in_any_order_of_changes(seed: int) -> None:
+def test_table_matches_dict_under_random_changes(seed: int) -> None:
     rng = Random(seed)
     table: EntryTable[int] = EntryTable()
     known: dict[str, int] = {}
@@ -38,7 +38,7 @@ def test_table_agrees_with_a_dict_in_any_order_of_changes(seed: int) -> None:
     assert list(table.items()) == []
 
 
-def test_names_of_all_alphabets_stand_in_code_point_order() -> None:
+def test_unicode_names_sort_in_code_point_order() -> None:
     rng = Random(3)
     alphabet = ["a", "b", "\x01", "\n", "é", "ß", "中", "\uffff", "\U00010000", "\U0010ffff", "z"]
     table: EntryTable[int] = EntryTable()
@@ -59,7 +59,7 @@ def test_names_of_all_alphabets_stand_in_code_point_order() -> None:
         assert found == [min(item for item in known.items() if item[0] > name[:-1])]
 
 
-def test_files_in_a_directory_are_none_of_the_garbage_collectors_business() -> None:
+def test_files_are_not_tracked_by_gc() -> None:
     table: EntryTable[File] = EntryTable()
     for number in range(10 * BLOCK_MAX):
         table.add(f"{number:06d}", File(number, number, 0, 0, plain(FILE_MODE, 0, 0, 1), 0, b""))
@@ -68,7 +68,7 @@ def test_files_in_a_directory_are_none_of_the_garbage_collectors_business() -> N
     assert not gc.is_tracked(next(table.nodes()))
 
 
-def test_names_that_arrive_in_order_fill_their_blocks() -> None:
+def test_sorted_insertions_fill_their_blocks() -> None:
     table: EntryTable[int] = EntryTable()
     for number in range(4 * BLOCK_MAX):
         table.add(f"{number:06d}", number)
@@ -78,7 +78,7 @@ def test_names_that_arrive_in_order_fill_their_blocks() -> None:
 
 @pytest.mark.parametrize("count", [0, 1, BLOCK_MAX - 1, BLOCK_MAX, BLOCK_MAX + 1, 2 * BLOCK_MAX, 2 * BLOCK_MAX + 1])
 @pytest.mark.parametrize("limit", [1, 7, 1000, 5000])
-def test_pages_cover_all_entries_once_and_say_when_they_end(count: int, limit: int) -> None:
+def test_pages_cover_all_entries_once(count: int, limit: int) -> None:
     table: EntryTable[int] = EntryTable()
     for number in reversed(range(count)):
         table.add(f"{number:06d}", number)
@@ -93,7 +93,7 @@ def test_pages_cover_all_entries_once_and_say_when_they_end(count: int, limit: i
     assert pages == max(1, -(-count // limit)), "a page was empty or short"
 
 
-def test_a_page_begins_after_a_name_that_is_not_there() -> None:
+def test_page_can_start_after_missing_name() -> None:
     table: EntryTable[int] = EntryTable()
     for number, name in enumerate(["a", "c", "e"]):
         table.add(name, number)
@@ -106,7 +106,7 @@ def _handle(number: int) -> ChunkHandle:
     return ChunkHandle((number + 1).to_bytes(16, "big"))  # all zeros is a hole
 
 
-def test_windows_of_a_packed_list_are_slices_of_the_plain_one() -> None:
+def test_window_matches_slice_of_unpacked_list() -> None:
     rng = Random(5)
     plain = [Extent(_handle(number), rng.randrange(1 << 28), rng.randint(1, 1 << 28)) for number in range(40)]
     packed = extents.pack(plain)
@@ -119,7 +119,7 @@ def test_windows_of_a_packed_list_are_slices_of_the_plain_one() -> None:
         assert list(found) == plain[first : first + 7]
 
 
-def test_an_appended_list_is_the_list_of_both() -> None:
+def test_packed_lists_can_be_concatenated() -> None:
     whole, more = _handle(1), [Extent(_handle(2), 5, 6), Extent(_handle(1), 0, 3)]
     joined = extents.expand(whole, 100) + extents.pack(more, 100)
     assert extents.window(joined, 109, 0, 9) == (0, (Extent(_handle(1), 0, 100), *more))
@@ -128,9 +128,9 @@ def test_an_appended_list_is_the_list_of_both() -> None:
     assert extents.window(extents.EMPTY, 0, 0, 9) == (0, ())
 
 
-def test_cutting_extents_off_the_end_loses_none() -> None:
+def test_split_last_loses_no_extent() -> None:
     plain = [Extent(_handle(number), 0, 3) for number in range(10)]
-    rest, cut = extents.cut_last(extents.pack(plain), 4)
+    rest, cut = extents.split_last(extents.pack(plain), 4)
     assert [*extents.handles(rest), *extents.handles(cut)] == [extent.handle for extent in plain]
     assert (extents.count(cut), extents.end(rest)) == (4, 18)
-    assert extents.cut_last(_handle(1), 4) == (b"", _handle(1))
+    assert extents.split_last(_handle(1), 4) == (b"", _handle(1))

@@ -1,4 +1,4 @@
-"""Is an exported state complete, readable, and refused whole when a byte of it is wrong?"""
+"""Export and import of the replicated state: completeness, the JSON format and damage detection."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from dfs.raft.journal import Journal
 
 @pytest.fixture(scope="module")
 def state() -> MasterState:
-    """Return a state with something in every table, names that are hard to print among it."""
+    """Return a state with servers, files, garbage, trash entries, sessions and some unprintable names."""
     made, rng = MasterState(), Random(2)
     servers = [ServerId(bytes([number]) * 16) for number in range(1, 5)]
     for server_id in servers:
@@ -54,7 +54,7 @@ def exported(state: MasterState) -> list[bytes]:
     return list(export_lines(state.dump(), cluster="demo", log_index=7))
 
 
-def test_an_imported_state_is_the_exported_one(state: MasterState) -> None:
+def test_imported_state_equals_exported_state(state: MasterState) -> None:
     other = MasterState()
     other.load(import_pieces(exported(state)))
     other.check_invariants()
@@ -62,7 +62,7 @@ def test_an_imported_state_is_the_exported_one(state: MasterState) -> None:
     assert list(other.dump()) == list(state.dump())
 
 
-def test_what_was_stored_after_an_export_is_foreign_to_the_imported_state_and_never_an_orphan(
+def test_chunk_written_after_export_is_foreign_not_orphan(
     state: MasterState,
 ) -> None:
     stored_ms, imported_ms = 10_000_000, 900_000_000  # days later
@@ -81,15 +81,15 @@ def test_what_was_stored_after_an_export_is_foreign_to_the_imported_state_and_ne
             horizon_ms=other.horizon_ms,
         )
 
-    assert not verdict(stored_ms).is_delete, "a leader may hear reports before its first command"
+    assert not verdict(stored_ms).is_delete, "a leader may receive reports before its first command"
     other.apply(imported_ms, PutServer(server, "c1", "host:2", "r"))
-    assert other.horizon_ms > stored_ms, "to a state that was not imported it would be an orphan"
+    assert other.horizon_ms > stored_ms, "without the import, the chunk would be an orphan"
     assert verdict(stored_ms) is Verdict.FOREIGN
     assert verdict(imported_ms + 1) is Verdict.YOUNG
 
 
-def test_what_was_foreign_to_an_imported_state_is_foreign_to_its_own_import(state: MasterState) -> None:
-    """A leader may hear full reports before the first command of the new life."""
+def test_foreign_chunk_stays_foreign_after_second_import(state: MasterState) -> None:
+    """A leader may receive full chunk reports before the first command of the new incarnation."""
     first = load_export(exported(state), "file")
     stored_ms = first.clock_ms + 1
     server = ServerId(bytes([1]) * 16)
@@ -120,13 +120,13 @@ def test_every_line_is_json_and_the_last_one_counts_them(state: MasterState) -> 
     assert ("trash:2", "/") in files
 
 
-def test_a_large_state_goes_through_in_pieces_of_bounded_size(state: MasterState) -> None:
+def test_import_yields_bounded_pieces(state: MasterState) -> None:
     pieces = list(import_pieces(exported(state)))
     assert len(pieces) > 5
     assert max(map(len, pieces)) < 1 << 20
 
 
-def test_a_damaged_export_is_refused_whole(state: MasterState) -> None:
+def test_export_with_bit_flip_is_refused(state: MasterState) -> None:
     lines = exported(state)
     rng = Random(3)
     for _ in range(150):
@@ -161,7 +161,7 @@ def test_missing_added_and_swapped_lines_are_refused(state: MasterState) -> None
         load_export([*lines[:number], json.dumps(record).encode() + b"\n", *lines[number + 1 :]], "file")
 
 
-def test_an_installed_state_is_what_a_master_starts_from(state: MasterState, tmp_path: Path) -> None:
+def test_install_writes_valid_checkpoint_and_log(state: MasterState, tmp_path: Path) -> None:
     size = install(state, tmp_path / "m1", "m1")
     (checkpoint,) = (tmp_path / "m1" / "raft" / "checkpoints").iterdir()
     assert checkpoint.stat().st_size == size
@@ -174,14 +174,14 @@ def test_an_installed_state_is_what_a_master_starts_from(state: MasterState, tmp
     assert (journal.term, journal.vote, journal.entries) == (1, None, [head.previous, head.last])
 
 
-def test_masters_get_the_same_checkpoint_byte_for_byte(state: MasterState, tmp_path: Path) -> None:
+def test_import_gives_all_masters_identical_checkpoints(state: MasterState, tmp_path: Path) -> None:
     for name in ("m1", "m2"):
         install(load_export(exported(state), "file"), tmp_path / name, name)
     first, second = (next((tmp_path / name / "raft" / "checkpoints").iterdir()) for name in ("m1", "m2"))
     assert first.read_bytes() == second.read_bytes()
 
 
-def test_a_data_directory_in_use_is_never_touched(state: MasterState, tmp_path: Path) -> None:
+def test_import_refuses_data_directory_in_use(state: MasterState, tmp_path: Path) -> None:
     install(state, tmp_path / "m1", "m1")
     before = sorted(tmp_path.rglob("*"))
     with pytest.raises(AlreadyExists, match="move every data_dir of theirs away first"):
@@ -189,7 +189,7 @@ def test_a_data_directory_in_use_is_never_touched(state: MasterState, tmp_path: 
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_what_a_killed_import_left_does_not_stand_in_the_way(state: MasterState, tmp_path: Path) -> None:
+def test_import_succeeds_after_killed_import(state: MasterState, tmp_path: Path) -> None:
     (tmp_path / "m1" / "raft.import" / "log").mkdir(parents=True)
     check_empty(tmp_path / "m1", "m1")
     install(state, tmp_path / "m1", "m1")

@@ -1,4 +1,4 @@
-"""Are the bytes of inline chunks in the state exactly as long as they are needed there, and never too many?"""
+"""Inline chunks: their data stays in the state exactly as long as it is needed, and within the memory limit."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DATA = b"some bytes"
 
 
 class Scene:
-    """A state with four servers, and what a client says to it."""
+    """A state with four servers, and helpers that apply a client's commands."""
 
     def __init__(self) -> None:
         self.state = MasterState(trash_keep_ms=1000)
@@ -47,13 +47,13 @@ class Scene:
         return chunk.handle
 
     def store(self, handle: ChunkHandle, *servers: ServerId) -> None:
-        """Hear that servers have a chunk now."""
+        """Register replicas of a chunk on these servers."""
         change = ReplicaChange(handle, True, len(self.state.inline.get(handle)), 7)
         for server_id in servers:
             self.apply(ChangeReplicas(server_id, (change,)))
 
     def move(self, handle: ChunkHandle, *servers: ServerId) -> None:
-        """Move a chunk to servers."""
+        """Register replicas on these servers, then drop the inline data."""
         self.store(handle, *servers)
         self.apply(MoveInline((InlineMove(handle, servers),)))
 
@@ -66,7 +66,7 @@ def scene() -> Scene:
     return Scene()
 
 
-def test_bytes_stay_until_the_last_file_that_uses_them_is_gone(scene: Scene) -> None:
+def test_inline_data_stays_until_last_reference_is_dropped(scene: Scene) -> None:
     handle = scene.put("/a")
     scene.apply(m.Copy(scene.call(), "/a", "/b"))
     scene.apply(m.Truncate(scene.call(), "/a", 4))
@@ -81,16 +81,16 @@ def test_bytes_stay_until_the_last_file_that_uses_them_is_gone(scene: Scene) -> 
     assert not scene.state.chunks.garbage_handles(), "no server has to delete it"
 
 
-def test_an_inline_chunk_lacks_nothing(scene: Scene) -> None:
+def test_inline_chunk_is_not_under_replicated(scene: Scene) -> None:
     scene.put("/a")
     space = scene.state.space(set(SERVERS))
     assert (space.missing, space.single, space.under_replicated, space.under_replicated_live) == (0, 0, 0, 0)
     assert (space.chunk_count, space.chunk_stored_size, space.inline_count, space.inline_size) == (1, 0, 1, len(DATA))
-    assert scene.state.live_replica_counts(set(SERVERS), 4) == [0, 0, 0, 1, 0], "as many as it is to have"
-    assert not [row for rows in scene.state.chunks.sets_to_heal() for row in rows], "nothing is to be healed"
+    assert scene.state.live_replica_counts(set(SERVERS), 4) == [0, 0, 0, 1, 0], "it counts as fully replicated"
+    assert not [row for rows in scene.state.chunks.sets_to_heal() for row in rows], "it needs no re-replication"
 
 
-def test_a_move_replaces_the_bytes_by_servers_also_by_those_that_said_so_before(scene: Scene) -> None:
+def test_move_drops_inline_data_and_keeps_all_replicas(scene: Scene) -> None:
     handle = scene.put("/a")
     scene.store(handle, SERVERS[3])
     chunk = scene.state.chunk(handle)
@@ -104,7 +104,7 @@ def test_a_move_replaces_the_bytes_by_servers_also_by_those_that_said_so_before(
     assert scene.held() == {}
 
 
-def test_a_late_move_changes_nothing(scene: Scene) -> None:
+def test_stale_move_changes_nothing(scene: Scene) -> None:
     handle, gone = scene.put("/a"), scene.put("/gone")
     scene.apply(m.Delete(scene.call(), "/gone", skip_trash=True))
     scene.move(handle, *SERVERS[:2])
@@ -115,7 +115,7 @@ def test_a_late_move_changes_nothing(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("lost", [SERVERS[0], SERVERS[1]])
-def test_bytes_stay_when_a_replica_was_lost_before_the_move_is_complete(scene: Scene, lost: ServerId) -> None:
+def test_inline_data_stays_if_replica_is_lost_during_move(scene: Scene, lost: ServerId) -> None:
     handle = scene.put("/a")
     scene.store(handle, *SERVERS[:2])
     scene.apply(ChangeReplicas(lost, (ReplicaChange(handle, False),)))
@@ -124,14 +124,14 @@ def test_bytes_stay_when_a_replica_was_lost_before_the_move_is_complete(scene: S
 
 
 @pytest.mark.parametrize("servers", [(), (SERVERS[0], ServerId(b"?" * 16)), SERVERS[:2]])
-def test_bytes_are_not_given_up_for_servers_that_do_not_have_them(scene: Scene, servers: tuple[ServerId, ...]) -> None:
+def test_inline_data_stays_unless_all_listed_servers_have_it(scene: Scene, servers: tuple[ServerId, ...]) -> None:
     handle = scene.put("/a")
     scene.store(handle, SERVERS[0])
     scene.apply(MoveInline((InlineMove(handle, servers),)))
     assert scene.held() == {handle: DATA}
 
 
-def test_what_a_deleted_file_had_on_servers_already_is_garbage(scene: Scene) -> None:
+def test_replicas_of_deleted_inline_chunk_become_garbage(scene: Scene) -> None:
     handle = scene.put("/a")
     scene.store(handle, SERVERS[1])
     with pytest.raises(DfsError):
@@ -140,7 +140,7 @@ def test_what_a_deleted_file_had_on_servers_already_is_garbage(scene: Scene) -> 
     assert [(item.handle, item.servers) for item in scene.state.chunks.garbage()] == [(handle, (SERVERS[1],))]
 
 
-def test_more_than_the_budget_is_refused_and_changes_nothing(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commit_over_memory_limit_is_refused(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inline, "MEMORY_MAX", 2 * (len(DATA) + inline.OVERHEAD))
     first, second = scene.put("/a"), scene.put("/b")
     with pytest.raises(LimitExceeded) as caught:
@@ -152,20 +152,20 @@ def test_more_than_the_budget_is_refused_and_changes_nothing(scene: Scene, monke
 
 
 @pytest.mark.parametrize(("content", "servers"), [(DATA, SERVERS[:1]), (bytes(inline.CONTENT_SIZE_MAX + 1), ())])
-def test_impossible_bytes_are_refused(scene: Scene, content: bytes, servers: tuple[ServerId, ...]) -> None:
+def test_invalid_inline_chunk_is_refused(scene: Scene, content: bytes, servers: tuple[ServerId, ...]) -> None:
     with pytest.raises(InvalidArgument):
         scene.put("/a", content, *servers)
     assert scene.held() == {}
 
 
-def test_dumps_and_exports_hold_the_bytes_and_say_nothing_where_there_are_none(scene: Scene) -> None:
+def test_checkpoint_and_export_preserve_inline_data(scene: Scene) -> None:
     handles = [scene.put(f"/{number}", bytes([number]) * number) for number in range(1, 9)]
     pieces = list(scene.state.dump())
     assert list(import_pieces(export_lines(pieces, cluster="c", log_index=1))) == pieces
     other = MasterState()
     other.load(pieces)
     other.check_invariants()
-    assert list(other.inline.items()) == list(scene.state.inline.items()), "the oldest first, there too"
+    assert list(other.inline.items()) == list(scene.state.inline.items()), "loading preserves the order"
     assert list(other.dump()) == pieces
     for handle in handles:
         scene.move(handle, *SERVERS[:3])

@@ -1,4 +1,4 @@
-"""Is nothing that a newer program wrote skipped, cut off or half applied, and can an older one come back until then?"""
+"""Feature levels: data from a newer release is never skipped or partly applied, and downgrade works until the raise."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _call(sequence: int, first_unacked: int = 1) -> CallId:
 
 
 def _entry(type_code: int, *fields: Any) -> bytes:
-    """Return what a newer program writes: a command with these fields."""
+    """Return a log entry with arbitrary fields, as a newer release might write it."""
     return msgspec.msgpack.encode(Envelope(5_000, type_code, msgspec.msgpack.encode(fields)))
 
 
@@ -47,7 +47,7 @@ def _filled() -> MasterState:
 
 @contextmanager
 def _refused(state: MasterState, match: str) -> Iterator[None]:
-    """Expect that a master ends here, with words for its operator and with nothing changed."""
+    """Expect a `VersionMismatch` that tells the operator to upgrade, and an unchanged state."""
     before = list(state.dump())
     with pytest.raises(VersionMismatch, match=match) as caught:
         yield
@@ -60,25 +60,25 @@ def _refused(state: MasterState, match: str) -> Iterator[None]:
 
 CALL = [SESSION, 3, 1]
 NEWER = {
-    "a command of its own": _entry(0x08FF, "/b"),
-    "a message that became a command": _entry(m.Ping.type_code),
-    "a field": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, "key=7"),
-    "a field of a part": _entry(m.MakeDirectory.type_code, [*CALL, "key 7"], "/b", False),
-    "a field behind empty ones": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, 0, "", 7),
-    "a field of the envelope": msgspec.msgpack.encode([5_000, SetBalance.type_code, b"\x91\x00", 1]),
-    "another type of a field": _entry(m.MakeDirectory.type_code, CALL, ["/b", "/c"]),
-    "a level": encode_command(5_000, RaiseLevel(LEVEL + 1)),
+    "unknown command": _entry(0x08FF, "/b"),
+    "message that became a command": _entry(m.Ping.type_code),
+    "extra field": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, "key=7"),
+    "extra nested field": _entry(m.MakeDirectory.type_code, [*CALL, "key 7"], "/b", False),
+    "extra field after empty ones": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, 0, "", 7),
+    "extra envelope field": msgspec.msgpack.encode([5_000, SetBalance.type_code, b"\x91\x00", 1]),
+    "changed field type": _entry(m.MakeDirectory.type_code, CALL, ["/b", "/c"]),
+    "higher feature level": encode_command(5_000, RaiseLevel(LEVEL + 1)),
 }
 
 
 @pytest.mark.parametrize("what", NEWER)
-def test_what_a_newer_program_wrote_into_the_log_ends_the_master_before_it_applies_any_of_it(what: str) -> None:
+def test_log_entry_from_newer_release_stops_master_unapplied(what: str) -> None:
     state = _filled()
     with _refused(state, "log|level"):
         state.apply_encoded(NEWER[what])
 
 
-def test_a_newer_program_may_write_fields_that_say_nothing() -> None:
+def test_unknown_empty_fields_are_accepted() -> None:
     state, twin = _filled(), _filled()
     state.apply_encoded(_entry(m.MakeDirectory.type_code, [*CALL, 0], "/b", False, None, "", False))
     twin.apply(5_000, m.MakeDirectory(CallId(SESSION, 3, 1), "/b"))
@@ -86,7 +86,7 @@ def test_a_newer_program_may_write_fields_that_say_nothing() -> None:
 
 
 def _defaults(kind: inspect.Type) -> Iterator[tuple[str, object]]:
-    """Yield the optional fields of a type and of what it holds, with their defaults."""
+    """Yield (name, default) for the optional fields of a type and its nested types."""
     if isinstance(kind, inspect.StructType):
         for field in kind.fields:
             if field.default is not msgspec.NODEFAULT:
@@ -96,19 +96,19 @@ def _defaults(kind: inspect.Type) -> Iterator[tuple[str, object]]:
         yield from _defaults(kind.item_type)
 
 
-def test_optional_fields_of_what_is_replicated_are_empty_so_that_older_masters_may_leave_them_out() -> None:
+def test_optional_replicated_fields_have_empty_defaults() -> None:
     tables = (checkpoint_rows.Start, checkpoint_rows.End, *checkpoint._TAKERS)
     kinds = inspect.multi_type_info([*raft_state._HANDLERS, *tables])
     full = {name for kind in kinds for name, default in _defaults(kind) if default}
     old = {"SetOptions.orphan_grace_ms", "Start.orphan_grace_ms", "SetQuota.names", "SetQuota.stored_size"}
-    assert full == old, "only these are older than this rule"
+    assert full == old, "only these fields predate the rule"
 
 
-def test_the_fields_that_commands_got_since_they_were_made_are_optional() -> None:
+def test_fields_added_to_commands_are_optional() -> None:
     assert decode_command(_entry(SetBalance.type_code, 1)) == (5_000, SetBalance(1))
 
 
-def test_a_command_that_no_master_could_read_never_gets_into_the_log() -> None:
+def test_undecodable_command_is_not_logged() -> None:
     broken: Any = "every hour"
     with pytest.raises(ProtocolError, match="SetBalance"):
         encode_command(1_000, SetBalance(broken))
@@ -117,7 +117,7 @@ def test_a_command_that_no_master_could_read_never_gets_into_the_log() -> None:
 # --- levels
 
 
-def test_a_level_is_kept_never_falls_and_outlives_a_dump_and_an_export() -> None:
+def test_level_never_decreases_and_survives_checkpoint_and_export() -> None:
     state, loaded = _filled(), MasterState()
     assert state.level == LEVEL_FIRST
     for level in (LEVEL, LEVEL_FIRST):
@@ -129,17 +129,17 @@ def test_a_level_is_kept_never_falls_and_outlives_a_dump_and_an_export() -> None
     assert list(loaded.dump()) == list(state.dump())
 
 
-def test_an_imported_state_knows_it_from_its_level_on_and_passes_it_on() -> None:
+def test_import_flag_is_checkpointed_from_level_2() -> None:
     state = _filled()
     for level in (LEVEL_FIRST, LEVEL_IMPORTS):
         state.apply(2_000, RaiseLevel(level))
         imported, loaded = load_export(export_lines(state.dump(), cluster="c", log_index=1), "it"), MasterState()
         loaded.load(imported.dump())
-        assert loaded.is_imported == (level >= LEVEL_IMPORTS), "older programs know no such thing"
+        assert loaded.is_imported == (level >= LEVEL_IMPORTS), "feature level 1 has no such flag"
         assert not state.is_imported
 
 
-def test_a_call_that_older_masters_do_not_know_waits_for_its_level(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_command_is_refused_until_its_level(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft_state, "SINCE", {m.Touch: LEVEL})
     state = _filled()
     state.require_level(m.MakeDirectory(_call(3), "/b"))
@@ -151,7 +151,7 @@ def test_a_call_that_older_masters_do_not_know_waits_for_its_level(monkeypatch: 
 
 @pytest.mark.parametrize("name", [acl.ACCESS, acl.DEFAULT])
 @pytest.mark.parametrize("masks", [1, 2, 100])
-def test_a_list_of_rights_that_could_change_the_type_of_a_file_never_gets_into_the_log(masks: int, name: str) -> None:
+def test_acl_with_multiple_masks_is_not_logged(masks: int, name: str) -> None:
     kinds = acl.OWNER, acl.OWNING_GROUP, acl.OTHERS, *[acl.MASK] * masks
     value = acl.VERSION + b"".join(struct.pack("<HHI", kind, 7, 0) for kind in kinds)
     new = NewAttributes(xattrs=((name, value),))
@@ -171,7 +171,7 @@ def test_a_list_of_rights_that_could_change_the_type_of_a_file_never_gets_into_t
             assert {stat.S_IFMT(entry.mode) for entry in state.list_tree("/", "", 9)[0]} <= {stat.S_IFDIR, stat.S_IFREG}
 
 
-def test_a_default_list_that_nothing_could_be_made_with_never_gets_into_the_log() -> None:
+def test_invalid_default_acl_is_not_logged() -> None:
     state = _filled()
     state.apply(2_000, RaiseLevel(LEVEL))
     for value in (b"garbage", acl.VERSION, acl.VERSION + struct.pack("<HHI", acl.OWNER, 7, 0)):
@@ -179,7 +179,7 @@ def test_a_default_list_that_nothing_could_be_made_with_never_gets_into_the_log(
             state.require_level(m.SetAttributes(_call(3), "/a", NewAttributes(xattrs=((acl.DEFAULT, value),))))
 
 
-def test_masters_that_word_their_errors_differently_refuse_the_same_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backpressure_is_independent_of_error_text(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "RESULTS_SIZE_MAX", 100_000)
 
     def refused(text: str) -> list[int]:
@@ -223,20 +223,20 @@ def _with_table(pieces: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("change", [_with_start, _with_counter, _with_column, _with_table])
-def test_a_dump_of_a_newer_program_ends_the_master_and_changes_nothing(change: Any) -> None:
+def test_checkpoint_from_newer_release_is_refused(change: Any) -> None:
     state, pieces = _filled(), _decoded(_filled())
     change(pieces)
-    with _refused(state, "dumped state"):
+    with _refused(state, "checkpoint"):
         state.load(map(msgspec.msgpack.encode, pieces))
-    with _refused(state, "dumped state"):
+    with _refused(state, "checkpoint"):
         loading = state.begin_load(map(msgspec.msgpack.encode, pieces))
         while not loading.step():
             pass
-    with _refused(state, "dumped state"):
+    with _refused(state, "checkpoint"):
         list(export_lines(map(msgspec.msgpack.encode, pieces), cluster="c", log_index=1))
 
 
-def test_an_export_of_a_newer_program_is_refused() -> None:
+def test_export_from_newer_release_is_refused() -> None:
     lines = list(export_lines(_filled().dump(), cluster="c", log_index=1))
     header = msgspec.json.decode(lines[0])
     lines[0] = msgspec.json.encode({**header, "level": LEVEL + 1}) + b"\n"
@@ -244,12 +244,12 @@ def test_an_export_of_a_newer_program_is_refused() -> None:
         load_export(lines, "it")
 
 
-# --- a master that cannot go on
+# --- errors that stop a master
 
 
 @pytest.mark.parametrize("error", [MemoryError, RecursionError])
 @pytest.mark.parametrize("command", [m.Touch(_call(3), "/a/f"), PutServer(ServerId(b"2" * 16), "c2", "h:2", "r")])
-def test_what_only_one_master_meets_ends_it_and_is_no_reply(
+def test_local_resource_error_propagates_instead_of_becoming_a_reply(
     error: type[Exception], command: m.Message, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def short(*_: object) -> None:

@@ -1,6 +1,6 @@
-"""Does the replicated lock table do, on any sequence of commands, what a naive one does that knows each single byte?
+"""The replicated lock table, compared with a per-byte reference model across checkpoints and exports.
 
-Owns: locks as the state machine sees them, with dumps, exports and loads in between. Refuses to know: who waits.
+Waiting for a lock is implemented outside the state machine and is not tested here.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from dfs.net.parts import LOCK_END, CallId, FileLock
 
 HOLDERS = tuple(bytes([number]) * 16 for number in (1, 2, 3))
 SESSION = SessionId(b"s" * 16)
-LAST = 6  # the byte that stands for all behind it
+LAST = 6  # in the model, this byte represents itself and all later bytes
 IDLE_MS = 60_000
 Owner = tuple[bytes, int]
 
 
 @dataclass
 class NaiveLocks:
-    """For each byte of each file: who has locked it, and whether for itself alone."""
+    """The reference model: for each byte of each file, its lock owners and whether each is exclusive."""
 
     bytes_: dict[tuple[int, bool, int], dict[Owner, bool]] = field(default_factory=dict)
     silent_ms: dict[bytes, int] = field(default_factory=dict)
 
     def of(self, lock: FileLock) -> list[dict[Owner, bool]]:
         covered = range(lock.start, LAST + 1 if lock.end == LOCK_END else lock.end)
-        return [self.bytes_.setdefault((lock.inode, lock.is_flock, place), {}) for place in covered]
+        return [self.bytes_.setdefault((lock.inode, lock.is_flock, key), {}) for key in covered]
 
     def is_free(self, holder: bytes, lock: FileLock) -> bool:
         return not any(
@@ -52,7 +52,7 @@ class NaiveLocks:
         )
 
     def apply(self, command: m.Message) -> str:
-        """Return "" or the code of the error that is expected; "blocked" for a lock that is refused."""
+        """Return the expected outcome: "" for success, "blocked" for a lock conflict, or an error code."""
         match command:
             case m.LockFile(holder=holder, lock=lock, is_new=is_new):
                 if holder not in self.silent_ms and not is_new:
@@ -91,7 +91,7 @@ class NaiveLocks:
 
 
 class Master:
-    """A state machine with its calls numbered."""
+    """A state machine and a client that numbers its calls."""
 
     def __init__(self) -> None:
         self.state, self.now_ms, self.sequence = MasterState(), 1_000, 0
@@ -136,7 +136,7 @@ def _lock(rng: Random) -> FileLock:
 
 
 def _run(rng: Random, count: int) -> None:
-    master, judge = Master(), NaiveLocks()
+    master, model = Master(), NaiveLocks()
     for _ in range(count):
         holder, command = rng.choice(HOLDERS), None
         call = CallId(SESSION, master.sequence + 1, master.sequence + 1)
@@ -158,10 +158,10 @@ def _run(rng: Random, count: int) -> None:
         reply = master.apply(command)
         found = reply.code if isinstance(reply, m.ErrorReply) else ""
         found = "blocked" if isinstance(reply, m.LockReply) and reply.blocker is not None else found
-        assert found == judge.apply(command), command
+        assert found == model.apply(command), command
         for wanted in ASKED:
             is_free = master.state.get_lock(m.GetLock(HOLDERS[0], wanted)).blocker is None
-            assert is_free == judge.is_free(HOLDERS[0], wanted), wanted
+            assert is_free == model.is_free(HOLDERS[0], wanted), wanted
 
 
 ASKED = [
@@ -172,28 +172,28 @@ ASKED = [
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_any_history_locks_what_the_naive_table_locks(seed: int) -> None:
+def test_random_histories_match_model(seed: int) -> None:
     _run(Random(seed), 200)
 
 
 @settings(max_examples=30, deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 20))
-def test_short_histories_agree_too_and_shrink_when_not(rng: Random, count: int) -> None:
+def test_hypothesis_histories_match_model(rng: Random, count: int) -> None:
     _run(rng, count)
 
 
 WRONG: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
-    "a lock is lost that is beside what was unlocked": lambda patch: patch.setattr(
+    "unlock drops the whole lock": lambda patch: patch.setattr(
         LockTable,
         "_without",
-        lambda table, place, given: (
-            lock for lock in table._places.get(place, ()) if not (lock.is_of(given) and lock.overlaps(given))
+        lambda table, key, given: (
+            lock for lock in table._locks.get(key, ()) if not (lock.is_of(given) and lock.overlaps(given))
         ),
     ),
-    "a sign of life is not heard": lambda patch: patch.setattr(
+    "renewal is ignored": lambda patch: patch.setattr(
         LockTable,
-        "hear",
-        lambda table, holder, *, is_new, old=LockTable.hear: (
+        "renew_lease",
+        lambda table, holder, *, is_new, old=LockTable.renew_lease: (
             None if holder in table._holders else old(table, holder, is_new=is_new)
         ),
     ),
@@ -201,7 +201,7 @@ WRONG: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 
 
 @pytest.mark.parametrize("what", WRONG)
-def test_a_wrong_table_is_found(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_detects_faulty_lock_table(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     WRONG[what](monkeypatch)
     with pytest.raises(AssertionError):
         _run_some()
@@ -212,7 +212,7 @@ def _run_some() -> None:
         _run(Random(seed), 200)
 
 
-def test_a_holder_that_renews_itself_keeps_its_locks_and_a_silent_one_loses_them() -> None:
+def test_renewed_lease_keeps_locks_and_expired_lease_loses_them() -> None:
     master, lock = Master(), _flock(5, 1)
     assert master.is_locked(HOLDERS[0], lock)
     for _ in range(20):
@@ -227,7 +227,7 @@ def test_a_holder_that_renews_itself_keeps_its_locks_and_a_silent_one_loses_them
     assert lost.code == Conflict.code
 
 
-def test_a_lock_that_cannot_be_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_or_excess_lock_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     master = Master()
     for start, end in ((5, 5), (-1, 5), (0, LOCK_END + 1)):
         reply = master.call(m.LockFile, HOLDERS[0], FileLock(1, 1, False, True, start, end), True)
@@ -240,7 +240,7 @@ def test_a_lock_that_cannot_be_is_refused(monkeypatch: pytest.MonkeyPatch) -> No
     assert reply.code == LimitExceeded.code
 
 
-def test_unlocking_bytes_in_the_middle_makes_no_more_locks_than_a_file_may_have(
+def test_unlock_that_splits_a_lock_respects_per_file_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     master = Master()
@@ -254,11 +254,11 @@ def test_unlocking_bytes_in_the_middle_makes_no_more_locks_than_a_file_may_have(
     assert master.call(m.UnlockFile, HOLDERS[0], whole) == m.Done()
 
 
-def test_a_lock_costs_no_copy_of_what_its_holder_has() -> None:
+def test_locking_does_not_copy_holder_index() -> None:
     table = LockTable()
-    table.hear(HOLDERS[0], is_new=True)
-    places = table._holders[HOLDERS[0]].places
+    table.renew_lease(HOLDERS[0], is_new=True)
+    keys = table._holders[HOLDERS[0]].keys
     for inode in range(3):
-        table.take(locks.Place(inode, True), locks.Lock(0, LOCK_END, HOLDERS[0], 1, True, 0))
-    assert table._holders[HOLDERS[0]].places is places
-    assert len(places) == 3
+        table.take(locks.LockKey(inode, True), locks.Lock(0, LOCK_END, HOLDERS[0], 1, True, 0))
+    assert table._holders[HOLDERS[0]].keys is keys
+    assert len(keys) == 3

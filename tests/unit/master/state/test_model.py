@@ -1,4 +1,4 @@
-"""Does the replicated state do, on any sequence of commands, exactly what the naive judge does?"""
+"""The replicated state, compared with a naive reference model on random command sequences."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ from tests.support.doubles.state_commands import (
     without_sessions,
 )
 
-LEAVE = ChunkMap.leave_to_servers
+LEAVE = ChunkMap.drop_inline_data
 
 
 class History:
-    """Two masters and the judge, fed the same commands; one of the masters is dumped and loaded at times."""
+    """Two masters and the model, given the same commands. One master is occasionally reloaded from a checkpoint."""
 
     def __init__(self, *, reloads_always: bool = False) -> None:
         self.reloads_always = reloads_always
         self.first, self.second = (MasterState(trash_keep_ms=KEEP_MS, replication=2) for _ in range(2))
-        self.judge = NaiveWholeState(trash_keep_ms=KEEP_MS, replication=2)
+        self.model = NaiveWholeState(trash_keep_ms=KEEP_MS, replication=2)
         self.now_ms = 1_000
         self.sequences = dict.fromkeys(SESSIONS, 0)
         for server_id in SERVERS[:3]:
@@ -57,11 +57,11 @@ class History:
         while isinstance(reply, m.ErrorReply) and reply.code == "overloaded":  # a large directory is being copied
             self.first.check_invariants()
             reply = self.apply_once(command)
-        expected = self.judge.apply(self.now_ms, command)
+        expected = self.model.apply(self.now_ms, command)
         assert (reply.code if isinstance(reply, m.ErrorReply) else "") == expected, (command, reply)
         assert self.first.fault is None
         if isinstance(reply, m.CommitManyReply):
-            assert [(failure.index, failure.code) for failure in reply.failures] == self.judge.failures
+            assert [(failure.index, failure.code) for failure in reply.failures] == self.model.failures
         return reply
 
     def apply_once(self, command: m.Message) -> m.Message:
@@ -80,7 +80,7 @@ class History:
             pass
         loading.install()
         while not loading.step():
-            pass  # the old state is taken apart, shared subtrees and all
+            pass  # frees the old state, including shared subtrees
         assert list(self.second.dump()) == pieces
 
     def step(self, make: Any, session: SessionId, passed_ms: int, extra: str) -> None:
@@ -108,34 +108,34 @@ class History:
         self.compare()
 
     def compare(self) -> None:
-        state, judge = self.first, self.judge
+        state, model = self.first, self.model
         tree = tree_of(state)
-        assert tree == {path: _shape(node) for path, node in judge.tree.items()}
+        assert tree == {path: _shape(node) for path, node in model.tree.items()}
         entries, _ = state.list_trash(0, 1000)
         assert [(e.trash_id, e.path, e.size, e.deleted_ms, e.expires_ms) for e in entries] == [
-            (number, e.path, judge.size_of(e.tree), e.deleted_ms, e.deleted_ms + judge.trash_keep_ms)
-            for number, e in judge.trash.items()
+            (number, e.path, model.size_of(e.tree), e.deleted_ms, e.deleted_ms + model.trash_keep_ms)
+            for number, e in model.trash.items()
         ]
-        used = judge.references()
-        assert dict(state.chunks.chunks()).keys() == judge.chunks.keys()
-        for handle, chunk in judge.chunks.items():
+        used = model.references()
+        assert dict(state.chunks.chunks()).keys() == model.chunks.keys()
+        for handle, chunk in model.chunks.items():
             view = state.chunk(handle)
             assert view is not None
             assert (view.length, view.crc, view.servers) == (chunk.length, chunk.crc, tuple(sorted(chunk.servers)))
             assert (view.is_inline, state.inline.get(handle)) == (bool(chunk.content), chunk.content)
             assert view.goal == max(used[handle])
-            if judge.snapshots:  # files that trees share count once
+            if model.snapshots:  # a file that is shared between trees holds only one reference
                 assert 1 <= view.reference_count <= len(used[handle])
             else:
                 assert view.reference_count == len(used[handle])
-        assert {item.handle: set(item.servers) for item in state.chunks.garbage()} == judge.garbage
+        assert {item.handle: set(item.servers) for item in state.chunks.garbage()} == model.garbage
         modes = {server.server_id: (server.is_leaving, server.maintenance_until_ms) for server in state.servers()}
-        assert modes == {server_id: judge.modes.get(server_id, (False, 0)) for server_id in judge.servers}
-        assert state.balance == judge.balance
+        assert modes == {server_id: model.modes.get(server_id, (False, 0)) for server_id in model.servers}
+        assert state.balance == model.balance
         tallies: dict[tuple[tuple[ServerId, ...], int], list[int]] = {}
-        for handle, chunk in judge.chunks.items():
+        for handle, chunk in model.chunks.items():
             if chunk.content:
-                continue  # it needs no healing
+                continue  # inline chunks are not re-replicated
             tally = tallies.setdefault((tuple(sorted(chunk.servers)), max(used[handle])), [0, 0])
             tally[0] += 1
             tally[1] += chunk.length
@@ -145,83 +145,81 @@ class History:
         self.compare_snapshots()
 
     def compare_snapshots(self) -> None:
-        state, judge = self.first, self.judge
-        for path, shelf in judge.snapshots.items():
-            for name, snapshot in shelf.items():
+        state, model = self.first, self.model
+        for path, snapshot_dir in model.snapshots.items():
+            for name, snapshot in snapshot_dir.items():
                 expected = {known or "/": _shape(node) for known, node in snapshot.tree.items()}
                 assert tree_of(state, join(join(path, ".snapshot"), name)) == expected
         listed, _ = state.list_snapshots("/", ("", ""))
         assert [(item.directory, item.name, item.created_ms, item.size) for item in listed] == [
-            (path, name, snapshot.created_ms, judge.size_of(snapshot.tree))
-            for path, shelf in sorted(judge.snapshots.items())
-            for name, snapshot in sorted(shelf.items())
+            (path, name, snapshot.created_ms, model.size_of(snapshot.tree))
+            for path, snapshot_dir in sorted(model.snapshots.items())
+            for name, snapshot in sorted(snapshot_dir.items())
         ]
         quotas, _ = state.list_quotas("/", "", is_effective=False)
         assert [(q.path, q.names, q.stored_size, (q.names_used, q.stored_size_used)) for q in quotas] == [
-            (path, quota.names, quota.stored_size, judge.used(path)) for path, quota in sorted(judge.quotas.items())
+            (path, quota.names, quota.stored_size, model.used(path)) for path, quota in sorted(model.quotas.items())
         ]
 
     def compare_space(self) -> None:
-        judge = self.judge
+        model = self.model
         live = set(SERVERS[:2])
         space = self.first.space(live)
-        files = [node for node in judge.tree.values() if isinstance(node, NaiveFile)]
-        used = judge.references()
-        on_servers = {handle: chunk for handle, chunk in judge.chunks.items() if not chunk.content}
+        files = [node for node in model.tree.values() if isinstance(node, NaiveFile)]
+        used = model.references()
+        on_servers = {handle: chunk for handle, chunk in model.chunks.items() if not chunk.content}
         short = [len(c.servers) < max(used[h]) for h, c in on_servers.items()]
         short_live = [len(c.servers & live) < max(used[h]) for h, c in on_servers.items()]
         assert space.file_count == len(files)
-        assert space.directory_count == len(judge.tree) - len(files) - 1
+        assert space.directory_count == len(model.tree) - len(files) - 1
         assert space.live_size == sum(file.size for file in files)
         assert (space.trash_count, space.trash_size) == (
-            len(judge.trash),
-            sum(judge.size_of(entry.tree) for entry in judge.trash.values()),
+            len(model.trash),
+            sum(model.size_of(entry.tree) for entry in model.trash.values()),
         )
-        assert space.chunk_count == len(judge.chunks)
-        assert space.chunk_stored_size == sum(c.length * len(c.servers) for c in judge.chunks.values())
+        assert space.chunk_count == len(model.chunks)
+        assert space.chunk_stored_size == sum(c.length * len(c.servers) for c in model.chunks.values())
         assert (space.under_replicated, space.under_replicated_live) == (sum(short), sum(short_live))
         assert space.missing == sum(not c.servers & live for c in on_servers.values())
-        inline = [chunk.length for chunk in judge.chunks.values() if chunk.content]
+        inline = [chunk.length for chunk in model.chunks.values() if chunk.content]
         assert (space.inline_count, space.inline_size) == (len(inline), sum(inline))
-        assert space.garbage_count == len(judge.garbage)
-        kept = [snapshot for shelf in judge.snapshots.values() for snapshot in shelf.values()]
+        assert space.garbage_count == len(model.garbage)
+        kept = [snapshot for snapshot_dir in model.snapshots.values() for snapshot in snapshot_dir.values()]
         assert space.snapshot_count == len(kept)
-        assert space.snapshot_size == sum(judge.size_of(snapshot.tree) for snapshot in kept)
+        assert space.snapshot_size == sum(model.size_of(snapshot.tree) for snapshot in kept)
 
 
 def _shape(node: NaiveFile | int) -> object:
     if isinstance(node, NaiveFile):
-        return node.extents, node.replication, node.mtime_ms, node.its
-    return int(node), getattr(node, "its", DIRECTORY)
+        return node.extents, node.replication, node.mtime_ms, node.attrs
+    return int(node), getattr(node, "attrs", DIRECTORY)
 
 
 def _run(rng: Random, count: int, *, reloads_always: bool = False) -> None:
     history = History(reloads_always=reloads_always)
     if rng.random() < 0.8:
         history.apply(RaiseLevel(LEVEL))
-    chooser = Chooser(rng, history.judge, present=PRESENT)
+    chooser = Chooser(rng, history.model, present=PRESENT)
     for _ in range(count):
         history.step(*chooser.step())
     assert list(history.first.dump()) == list(history.second.dump())
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_any_history_gives_what_the_naive_judge_gives(seed: int) -> None:
+def test_random_histories_match_model(seed: int) -> None:
     _run(Random(seed), 100)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_histories_in_which_shared_directories_are_copied_step_by_step_give_the_same(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sharing, "AT_ONCE_MAX", 1)
+def test_histories_with_incremental_copies_match_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 1)
     monkeypatch.setattr(sharing, "STEP_MAX", 1)
     _run(Random(1000 + seed), 100, reloads_always=True)
 
 
 @settings(max_examples=30, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
 @given(st.randoms(use_true_random=False), st.integers(1, 30))
-def test_short_histories_agree_too_and_shrink_when_not(rng: Random, count: int) -> None:
+def test_hypothesis_histories_match_model(rng: Random, count: int) -> None:
     _run(rng, count)
 
 
@@ -229,7 +227,7 @@ def test_short_histories_agree_too_and_shrink_when_not(rng: Random, count: int) 
 @given(
     st.one_of(st.binary(max_size=80), st.tuples(st.integers(0, 1 << 63), st.integers(0, 0x900), st.binary(max_size=60)))
 )
-def test_garbage_in_the_log_is_refused_and_changes_nothing(entry: Any) -> None:
+def test_random_bytes_in_log_change_nothing(entry: Any) -> None:
     state = MasterState()
     data = entry if isinstance(entry, bytes) else msgspec.msgpack.encode(entry)
     before = list(state.dump())
@@ -240,11 +238,11 @@ def test_garbage_in_the_log_is_refused_and_changes_nothing(entry: Any) -> None:
     assert list(state.dump())[1:] == before[1:]
 
 
-# --- would it find anything? Each of these moves the bytes of inline chunks wrongly.
+# --- mutation tests: the comparison must detect each of these faulty versions of `drop_inline_data`
 
 
 def lose_bytes(chunks: ChunkMap, handle: ChunkHandle, _servers: Collection[ServerId]) -> None:
-    """Drop the bytes, whoever has the chunk."""
+    """Drop the inline data without checking that any server has a replica."""
     chunk = chunks._find(handle)
     if chunk is not None and handle in chunks.inline:
         chunks.inline.drop(handle)
@@ -252,7 +250,7 @@ def lose_bytes(chunks: ChunkMap, handle: ChunkHandle, _servers: Collection[Serve
 
 
 def move_late(chunks: ChunkMap, handle: ChunkHandle, servers: Collection[ServerId]) -> None:
-    """Put an old place over the one that the chunk got meanwhile."""
+    """Overwrite a chunk's current replica locations with stale ones."""
     chunk = chunks._find(handle)
     if chunk is not None and handle not in chunks.inline:
         chunks._move(chunk, tuple(sorted(servers)), chunk.replicas.goal)
@@ -260,8 +258,8 @@ def move_late(chunks: ChunkMap, handle: ChunkHandle, servers: Collection[ServerI
 
 
 @pytest.mark.parametrize("wrong", [lose_bytes, move_late])
-def test_a_wrong_move_of_inline_chunks_is_found(wrong: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ChunkMap, "leave_to_servers", wrong)
+def test_model_detects_faulty_inline_move(wrong: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ChunkMap, "drop_inline_data", wrong)
     with pytest.raises(AssertionError):
         _run_some()
 

@@ -1,4 +1,4 @@
-"""Is a file found again wherever others moved it? The judge is the tree itself, walked whole."""
+"""Finding a file after renames and deletions, checked against a full walk of the tree."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ def test_a_file_is_found_wherever_it_was_moved(seed: int) -> None:
         assert reply.paths == tuple(now.get(file.inodes[0], "") for file in files)
 
 
-def test_a_file_is_found_by_who_does_not_know_the_directories_above() -> None:
-    """As a mounted folder, once others have moved a file that is open there."""
+def test_file_is_found_without_ancestor_inodes() -> None:
+    """A mount is in this situation after another client has moved one of its open files."""
     tree = Tree(Random(1))
     file = m.SeenFile("/a/b/f", seen(tree.inodes(), "/a/b/f").inodes[:1])
     for source, target in (("/a", "/c"), ("/c", "/a"), ("/a/b", "/d/b"), ("/d", "/moved")):
@@ -87,7 +87,7 @@ def test_a_file_is_found_by_who_does_not_know_the_directories_above() -> None:
     assert tree.state.find_files(m.FindFiles((file,))).paths == (None,)
 
 
-def test_what_was_forgotten_is_not_taken_for_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_move_is_not_reported_as_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moves, "MOVES_MAX", 1)
     tree = Tree(Random(1))
     file = seen(tree.inodes(), "/a/b/f")
@@ -97,7 +97,7 @@ def test_what_was_forgotten_is_not_taken_for_deleted(monkeypatch: pytest.MonkeyP
     assert tree.state.find_files(m.FindFiles((file,))).paths == (None,)
 
 
-def test_a_file_that_left_a_directory_unseen_is_not_deleted_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_moved_out_of_deleted_directory_is_not_reported_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moves, "MOVES_MAX", 1)
     for is_loaded in (False, True):
         tree = Tree(Random(1))
@@ -114,7 +114,7 @@ def test_a_file_that_left_a_directory_unseen_is_not_deleted_with_it(monkeypatch:
         assert tree.state.find_files(m.FindFiles((another,), after)).paths == ("",)
 
 
-def test_a_file_in_a_directory_that_is_brought_back_is_not_deleted() -> None:
+def test_file_in_undeleted_directory_is_found() -> None:
     tree = Tree(Random(1))
     file = seen(tree.inodes(), "/a/b/f")
     tree.apply(m.Rename, "/a/b", "/d/b")
@@ -125,7 +125,7 @@ def test_a_file_in_a_directory_that_is_brought_back_is_not_deleted() -> None:
     assert tree.state.find_files(m.FindFiles((file,))).paths == ("/d/b/f",)
 
 
-def test_a_file_in_a_snapshot_stays_where_it_is() -> None:
+def test_file_in_snapshot_is_not_reported_moved() -> None:
     tree = Tree(Random(1))
     inodes = seen(tree.inodes(), "/a/b/f").inodes
     tree.apply(m.CreateSnapshot, "/a", "kept")
@@ -134,7 +134,7 @@ def test_a_file_in_a_snapshot_stays_where_it_is() -> None:
     assert tree.state.find_files(m.FindFiles((kept,))).paths == (None,)
 
 
-def test_a_file_that_a_snapshot_brought_back_is_not_deleted() -> None:
+def test_restored_file_is_not_reported_deleted() -> None:
     tree = Tree(Random(1))
     tree.apply(m.CreateSnapshot, "/a", "kept")
     tree.apply(m.Delete, "/a/b/f")
@@ -146,8 +146,8 @@ def test_a_file_that_a_snapshot_brought_back_is_not_deleted() -> None:
 
 @pytest.mark.parametrize("is_loaded", [False, True])
 @pytest.mark.parametrize("others_fate", ["/elsewhere", ""])
-def test_a_file_is_not_taken_for_another_one_with_its_inode(others_fate: str, is_loaded: bool) -> None:
-    """Which a snapshot brought back after it had been moved away."""
+def test_files_with_same_inode_are_not_confused(others_fate: str, is_loaded: bool) -> None:
+    """A snapshot restore duplicates an inode if the original was moved away."""
     tree = Tree(Random(1))
     tree.apply(m.CreateSnapshot, "/a", "kept")
     tree.apply(m.Rename, "/a/b/f", "/original")
@@ -174,7 +174,7 @@ def test_a_file_that_was_moved_twice_is_found_after_a_load() -> None:
     assert tree.state.find_files(m.FindFiles((file,))).paths == ("/moved/g",)
 
 
-def test_a_file_is_found_though_links_are_where_it_was() -> None:
+def test_file_is_found_when_symlink_replaces_old_path() -> None:
     tree = Tree(Random(1))
     tree.state.apply(1_000, RaiseLevel(LEVEL))
     files = tuple(seen(tree.inodes(), path) for path in ("/a/b/c/f", "/d/e/f"))
@@ -184,5 +184,5 @@ def test_a_file_is_found_though_links_are_where_it_was() -> None:
     tree.apply(m.Rename, "/d/e", "/e")
     tree.apply(m.CreateFile, "/d/e", None, True, False, b"/e")
     assert tree.state.find_files(tree.state.followed(m.FindFiles(files))).paths == ("/moved/c/f", "/e/f")
-    tree.state.load(list(tree.state.dump()))  # what was renamed is forgotten, and the link still leads there
+    tree.state.load(list(tree.state.dump()))  # clears the move log; the link still leads to the file
     assert tree.state.find_files(tree.state.followed(m.FindFiles(files))).paths == (None, "/e/f")

@@ -1,4 +1,4 @@
-"""Has everything in the tree, the trash and the snapshots a name that calls take, whatever was moved where?"""
+"""Path limits: no rename, copy or snapshot may create a path that is too long or too deep to be used."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DEEP = "/d" * 501
 
 
 class Tree:
-    """A state, and calls on it."""
+    """A state and a client that numbers its calls."""
 
     def __init__(self, level: int = LEVEL) -> None:
         self.state = MasterState()
@@ -35,13 +35,13 @@ class Tree:
         return self.state.apply(1_000, kind(CallId(SESSION, self._sequence, self._sequence), *arguments))
 
     def is_refused(self, kind: type[m.Mutation], *arguments: object) -> bool:
-        """Do it; return whether that would have made names that are too long. Nothing else may hinder it."""
+        """Apply a command; return whether it failed with `InvalidName`. Any other error fails the test."""
         reply = self.do(kind, *arguments)
         assert not isinstance(reply, m.ErrorReply) or reply.code == InvalidName.code, reply
         return isinstance(reply, m.ErrorReply)
 
     def names(self, path: str = "/") -> Iterator[str]:
-        """Yield the names of all there is, in snapshots too."""
+        """Yield all live paths below `path`."""
         for name, node in self.state._parts.namespace.find(path).entries.items():  # type: ignore[union-attr]
             yield paths.join(path, name)
             if isinstance(node, Directory):
@@ -58,23 +58,21 @@ def deep() -> Tree:
 
 
 @pytest.mark.parametrize("verb", [(m.Rename,), (m.Copy, True)], ids=["mv", "cp"])
-def test_no_directory_is_put_where_what_is_in_it_could_not_be_named(
-    deep: Tree, verb: tuple[type[m.Mutation], bool]
-) -> None:
+def test_move_or_copy_exceeding_path_depth_is_refused(deep: Tree, verb: tuple[type[m.Mutation], bool]) -> None:
     kind, *options = verb
     assert deep.is_refused(kind, "/a", "/1/2/3/4/5/6/7/8/9/10/a", *options)
-    assert not deep.is_refused(kind, "/a", "/1/2/3/4/5/6/7/8/9/a", *options), "a component less fits"
+    assert not deep.is_refused(kind, "/a", "/1/2/3/4/5/6/7/8/9/a", *options), "one component fewer fits"
     assert deep.state.stat(f"/1/2/3/4/5/6/7/8/9/a{DEEP}/f").size == 0
     deep.state.check_invariants()
 
 
-def test_what_has_gone_hinders_nobody(deep: Tree) -> None:
+def test_deleted_paths_do_not_count_towards_limit(deep: Tree) -> None:
     deep.do(m.Delete, f"/a{DEEP}", True)
     assert not deep.is_refused(m.Rename, "/a", "/1/2/3/4/5/6/7/8/9/10/a")
     deep.state.check_invariants()
 
 
-def test_long_names_count_in_bytes() -> None:
+def test_path_length_is_counted_in_bytes() -> None:
     tree = Tree()
     name = "ü" * 127
     tree.do(m.MakeDirectory, "/a" + f"/{name}" * 15, True)
@@ -85,17 +83,17 @@ def test_long_names_count_in_bytes() -> None:
     assert max(len(found.encode()) for found in tree.names()) == paths.PATH_SIZE_MAX
 
 
-def test_snapshots_have_names_too(deep: Tree) -> None:
+def test_path_limits_apply_to_snapshots(deep: Tree) -> None:
     assert not deep.is_refused(m.CreateSnapshot, "/a", "s")
     deep.do(m.Delete, f"/a{DEEP}", True)
-    assert deep.is_refused(m.Rename, "/a", "/1/2/3/4/5/6/7/8/a"), "its snapshots go with it"
+    assert deep.is_refused(m.Rename, "/a", "/1/2/3/4/5/6/7/8/a"), "its snapshots move with it"
     assert not deep.is_refused(m.Rename, "/a", "/1/2/3/4/5/6/7/a")
     deep.do(m.MakeDirectory, "/b/1/2/3/4/5/6/7/8/9/10" + DEEP, True)
     assert deep.is_refused(m.CreateSnapshot, "/b", "s")
     deep.state.check_invariants()
 
 
-def test_a_refusal_names_the_same_snapshots_on_a_master_that_was_loaded() -> None:
+def test_path_limit_error_is_identical_after_reload() -> None:
     tree = Tree()
     for path in ("/a/2", "/a/1"):
         tree.do(m.MakeDirectory, path + "/d" * 505, True)
@@ -110,15 +108,15 @@ def test_a_refusal_names_the_same_snapshots_on_a_master_that_was_loaded() -> Non
     assert loaded.apply(1_000, move) == reply
 
 
-def test_old_logs_keep_their_outcome() -> None:
+def test_level_1_does_not_check_moved_paths() -> None:
     tree = Tree(level=1)
     tree.do(m.MakeDirectory, "/a" + DEEP, True)
     tree.do(m.MakeDirectory, DEEP, True)
     assert not tree.is_refused(m.Rename, "/a", f"{DEEP}/a")
 
 
-def test_a_move_is_refused_exactly_when_it_would_make_too_long_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Random moves under narrow limits, judged by a walk; a loaded state, which knows nothing of before, agrees."""
+def test_move_is_refused_exactly_when_a_path_would_exceed_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Check random moves under small limits against a full walk, and against a freshly loaded state."""
     for module in (paths, namespace):
         monkeypatch.setattr(module, "PATH_DEPTH_MAX", 7)
         monkeypatch.setattr(module, "PATH_SIZE_MAX", 20)

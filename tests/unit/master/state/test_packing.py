@@ -1,4 +1,4 @@
-"""Are many files committed in one call as if each were alone, and is a tree told page by page without gaps?"""
+"""Multi-file commits (`CommitMany`, `CommitTogether`) and paged listing of a tree."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SESSION = SessionId(b"s" * 16)
 
 
 class State:
-    """A state with one server, and calls that need no call id."""
+    """A state with one server, and a client that numbers its calls."""
 
     def __init__(self) -> None:
         self.state = MasterState()
@@ -45,7 +45,7 @@ class State:
         return [(failure.index, failure.code) for failure in reply.failures]
 
 
-def test_files_of_a_call_share_a_chunk_until_the_last_of_them_goes() -> None:
+def test_packed_files_share_chunk_until_last_is_deleted() -> None:
     state = State()
     chunk = state.chunk()
     files = [PackedFile(f"/d/{n}", (NewExtent(0, n * 10, 10),)) for n in range(10)]
@@ -63,7 +63,7 @@ def test_files_of_a_call_share_a_chunk_until_the_last_of_them_goes() -> None:
     assert state.state.chunks.is_garbage(chunk.handle)
 
 
-def test_failures_touch_no_other_file_and_unused_chunks_are_garbage_at_once() -> None:
+def test_failures_are_per_file_and_unused_chunks_become_garbage() -> None:
     state = State()
     first, second = state.chunk(), state.chunk()
     assert state.pack([], [PackedFile("/taken", ())]) == []
@@ -92,7 +92,7 @@ def test_later_file_of_a_call_replaces_an_earlier_one_of_the_same_name() -> None
     assert view.reference_count == 1
 
 
-def test_version_guards_against_writers_in_between() -> None:
+def test_version_precondition_detects_concurrent_write() -> None:
     state = State()
     state.pack([], [PackedFile("/f", ())])
     version = state.state.stat("/f").version
@@ -102,7 +102,7 @@ def test_version_guards_against_writers_in_between() -> None:
     assert state.state.stat("/f").size == 5
 
 
-def test_call_sent_again_gets_the_same_failures_and_stores_nothing_twice() -> None:
+def test_commit_many_is_idempotent() -> None:
     state = State()
     state.pack([], [PackedFile("/taken", ())])
     files = (PackedFile("/taken", ()), PackedFile("/f", (NewExtent(0, 0, 9),)))
@@ -122,7 +122,7 @@ def test_call_with_too_many_files_is_refused_as_a_whole() -> None:
     assert state.state.stat("/").file_count == 0
 
 
-# --- a tree in pages ----------------------------------------------------------------------------------------
+# --- paged listing
 
 
 def grown(seed: int) -> tuple[State, random.Random]:
@@ -144,7 +144,7 @@ def names_after(state: State, after: str) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_pages_from_any_place_on_give_all_that_follows_once(seed: int) -> None:
+def test_listing_resumes_after_any_path(seed: int) -> None:
     state, rng = grown(seed)
     whole = names_after(state, "")
     assert len(whole) == 200
@@ -154,7 +154,7 @@ def test_pages_from_any_place_on_give_all_that_follows_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_what_stays_is_seen_once_though_the_tree_changes_between_pages(seed: int) -> None:
+def test_surviving_entries_are_listed_once_despite_deletions(seed: int) -> None:
     state, rng = grown(seed)
     stays = set(names_after(state, ""))
     seen: list[str] = []
@@ -169,24 +169,24 @@ def test_what_stays_is_seen_once_though_the_tree_changes_between_pages(seed: int
     assert stays <= set(seen)
 
 
-def test_only_a_directory_has_content_below() -> None:
+def test_content_below_requires_a_directory() -> None:
     state = State()
     state.pack([], [PackedFile("/f", ())])
     with pytest.raises(NotADirectory):
         state.state.content_below("/f", "")
 
 
-# --- all or none --------------------------------------------------------------------------------------------------
+# --- atomic commits
 
 
 def together(state: State, files: list[PackedFile], **flags: bool) -> str:
-    """Commit files that share one chunk; return the code of the error, if there is one."""
+    """Atomically commit files that share one chunk; return the error code, or "" on success."""
     chunks = (state.chunk(),) if any(file.extents for file in files) else ()
     reply = state.apply(m.CommitTogether(state.call(), chunks, tuple(files), 1, **flags))
     return reply.code if isinstance(reply, m.ErrorReply) else ""
 
 
-def test_files_that_are_committed_together_are_all_there_or_none_is() -> None:
+def test_commit_together_is_atomic() -> None:
     state = State()
     whole = (NewExtent(0, 0, 100),)
     assert together(state, [PackedFile("/d/a", whole), PackedFile("/d/e/b", whole)], parents=True) == ""
@@ -205,7 +205,7 @@ def test_files_that_are_committed_together_are_all_there_or_none_is() -> None:
     assert together(state, [PackedFile("/d/a", whole, 0, version), PackedFile("/d/new", ())]) == ""
 
 
-def test_files_that_are_committed_together_fit_quotas_together() -> None:
+def test_commit_together_checks_combined_quota_use() -> None:
     state = State()
     state.apply(m.MakeDirectory(state.call(), "/d"))
     state.apply(m.SetQuota(state.call(), "/d", 4, 150))
@@ -213,9 +213,9 @@ def test_files_that_are_committed_together_fit_quotas_together() -> None:
     assert together(state, [PackedFile("/d/a", whole), PackedFile("/d/b", whole)]) == "quota_exceeded"
     names = [PackedFile(f"/d/new/{number}", ()) for number in range(4)]
     assert together(state, names, parents=True) == "quota_exceeded"
-    assert together(state, names[:3], parents=True) == "", "the directory that they share counts once"
+    assert together(state, names[:3], parents=True) == "", "their common new parent counts once"
 
 
-def test_no_file_is_below_another_one_of_its_call() -> None:
+def test_commit_together_refuses_file_below_another_file() -> None:
     for paths in (["/a", "/a/b"], ["/a/b", "/a"], ["/a/b/c", "/a/b"]):
         assert together(State(), [PackedFile(path, ()) for path in paths], parents=True) == "not_a_directory"

@@ -1,15 +1,14 @@
-"""Does a log with every command give the same state for ever, byte for byte?
+"""Recorded logs must produce byte-identical checkpoints in every release.
 
-tests/data/log_level_N.msgpack has logs whose entries have the checksum of the dump after them, as it was with the
-program that brought level N: commit a39331f for the first one, c6b3470 for the second.
+tests/data/log_level_N.msgpack holds logs that cover every command of feature level N. Each entry comes with the CRC of
+the checkpoint after it, as recorded by the release that introduced that level. Never regenerate an existing file.
 
-A difference parts masters in the middle of an upgrade: behaviour changes behind `if parts.level >= n` only. The texts
-of errors count, too, on the first level, which limits kept results by their bytes. Those commits' programs made the
-files (in a39331f `tests.support.doubles` is called `dfs.testing`):
+A mismatch means that masters would diverge during a rolling upgrade: gate new behaviour with `if parts.level >= n`.
+At level 1 the CRC also covers error text (see dfs.master.state.level1_errors).
 
-    git worktree add ../then c6b3470 && cp tests/unit/master/state/test_replay.py ../then/tests/unit
-    (cd ../then && PYTHONPATH=. python tests/unit/master/state/test_replay.py 2) && cp
-    ../then/tests/data/log_* tests/data
+To record the file for a new level N, add N to `FILES` and run this with the release that introduces the level:
+
+    PYTHONPATH=. python tests/unit/master/state/test_replay.py N
 """
 
 from __future__ import annotations
@@ -36,8 +35,8 @@ from tests.support.doubles.state_commands import KEEP_MS, SERVERS, SESSIONS, Cho
 
 FILES = {level: Path(__file__).parents[3] / "data" / f"log_level_{level}.msgpack" for level in (1, 2)}
 LOGS, STEPS = 8, 100
-ENTRY_MAX = 2_000  # bytes: long attributes would make the files long
-KEPT_RESULTS = 6  # the table of a dump that has the texts of errors
+ENTRY_MAX = 2_000  # bytes; larger entries are skipped to keep the files small
+KEPT_RESULTS = 6  # tag of the session table, which contains error text
 
 
 def _digest(state: MasterState, level: int) -> int:
@@ -49,42 +48,42 @@ def _digest(state: MasterState, level: int) -> int:
 
 
 @pytest.mark.parametrize("level", FILES)
-def test_a_log_of_a_level_gives_the_state_that_it_gave_to_the_programs_that_brought_the_level(level: int) -> None:
-    done: set[type[m.Message]] = {commands.RaiseLevel}  # it ends the first level
+def test_recorded_log_replays_to_identical_state(level: int) -> None:
+    done: set[type[m.Message]] = {commands.RaiseLevel}  # a level 1 log cannot contain it
     for log in msgspec.msgpack.decode(FILES[level].read_bytes(), type=list[list[tuple[bytes, int]]]):
         state = MasterState()
         for entry, digest in log:
             reply = state.apply_encoded(entry)
             command = commands.decode_command(entry)[1]
             assert _digest(state, level) == digest, (
-                f"the state is another one since {command} was answered with {reply}"
+                f"the state differs from the recording after {command}, which returned {reply}"
             )
             if not isinstance(reply, m.ErrorReply):
                 done.add(type(command))
         assert state.fault is None
         state.check_invariants()
     assert done == {kind for kind in raft_state._HANDLERS if raft_state.SINCE.get(kind, 1) <= level}, (
-        "a command is not proved"
+        "a command never succeeds in the recorded logs"
     )
 
 
-# --- how the files were made
+# --- recording
 
 
 def _history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:
-    """Yield random commands that mean something, then those about tails and time, with their moments."""
-    rng, judge, now_ms = Random(seed), NaiveWholeState(trash_keep_ms=KEEP_MS, replication=2), 1_000
+    """Yield (time, command): random commands first, then fixed ones for record append, snapshots and expiry."""
+    rng, model, now_ms = Random(seed), NaiveWholeState(trash_keep_ms=KEEP_MS, replication=2), 1_000
     sequences = dict.fromkeys(SESSIONS, 0)
-    duties = [
+    setup = [
         commands.SetOptions(KEEP_MS, 2),
         *(commands.PutServer(server_id, "c", "h:1", "rack") for server_id in SERVERS[:3]),
     ]
     if level > 1:
-        duties.insert(0, commands.RaiseLevel(level))
-    chooser = Chooser(rng, judge)
+        setup.insert(0, commands.RaiseLevel(level))
+    chooser = Chooser(rng, model)
     for _ in range(STEPS):
-        if duties:
-            command: m.Message = duties.pop(0)
+        if setup:
+            command: m.Message = setup.pop(0)
         else:
             make, session, passed_ms, _ = chooser.step()
             now_ms += passed_ms
@@ -96,7 +95,7 @@ def _history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:
                 if len(m.encode(command)) > ENTRY_MAX:
                     continue
         yield now_ms, command
-        judge.apply(now_ms, command)
+        model.apply(now_ms, command)
     handles = [ChunkHandle((1 << 120 | number).to_bytes(16, "big")) for number in range(3)]
     yield now_ms, commands.SetOptions(KEEP_MS, 2, 253_402_300_799_999)
     yield now_ms, commands.PutServer(SERVERS[0], "c", "h:1", "")
@@ -125,7 +124,7 @@ def _history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:
 
 
 def _about_clients(calls: Iterator[CallId]) -> Iterator[m.Message]:
-    """Yield commands about locks and writers, and the one that random ones rarely get right."""
+    """Yield commands for locks and writers, and a valid `Concat`, which the random generator rarely produces."""
     one, other = b"1" * 16, b"2" * 16
     for is_flock in (False, True):
         yield m.LockFile(next(calls), one, parts.FileLock(9, 1, is_flock, False, 0, 100), True)

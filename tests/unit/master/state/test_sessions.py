@@ -1,4 +1,4 @@
-"""Is every call applied exactly once, and is what is kept for that bounded?"""
+"""Client sessions: each call is applied exactly once, and the stored results are bounded."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _code(reply: Message) -> str:
     return reply.code if isinstance(reply, ErrorReply) else ""
 
 
-def test_a_resent_call_returns_its_first_result_after_the_world_moved_on() -> None:
+def test_retry_returns_original_result_after_later_changes() -> None:
     state = MasterState()
     first = _make(state, "/a", 1)
     assert _code(first) == ""
@@ -35,7 +35,7 @@ def test_a_resent_call_returns_its_first_result_after_the_world_moved_on() -> No
     assert state.space(None).directory_count == 0, "the resent call was applied again"
 
 
-def test_an_error_is_a_result_too() -> None:
+def test_errors_are_stored_as_results() -> None:
     state = MasterState()
     first = _make(state, "/x/a", 1)
     assert _code(first) == "not_found"
@@ -49,9 +49,9 @@ def test_the_bytes_of_unacknowledged_results_are_bounded(monkeypatch: pytest.Mon
     one = sum(len(result) for _, session in state._parts.sessions.items() for result in session.results.values())
     monkeypatch.setattr(sessions, "RESULTS_SIZE_MAX", 2 * one)
     codes = [_code(_make(state, f"/{sequence}", sequence)) for sequence in (3, 4)]
-    assert codes == ["", Overloaded.code], "long errors and replies about many files are results, too"
-    assert _code(_make(state, "/first", 2, acked=2)) == "", "the oldest is never refused: the others wait for it"
-    assert _code(_make(state, "/4", 4, acked=3)) == "", "the refusal was no result"
+    assert codes == ["", Overloaded.code], "the third result would exceed the size limit"
+    assert _code(_make(state, "/first", 2, acked=2)) == "", "the oldest outstanding call is never refused"
+    assert _code(_make(state, "/4", 4, acked=3)) == "", "the refusal must not be stored as the result"
 
 
 def test_calls_may_arrive_in_any_order() -> None:
@@ -69,14 +69,14 @@ def test_a_late_call_with_an_older_acknowledgement_is_still_applied() -> None:
     assert state.stat("/3").path == "/3"
 
 
-def test_an_acknowledged_call_is_refused_when_it_comes_again() -> None:
+def test_retry_of_acknowledged_call_is_refused() -> None:
     state = MasterState()
     _make(state, "/a", 1)
     _make(state, "/b", 2, acked=2)
     assert _code(_make(state, "/a", 1)) == "session_expired"
 
 
-def test_an_unknown_session_begins_with_its_first_call_only() -> None:
+def test_new_session_must_start_at_sequence_1() -> None:
     state = MasterState()
     assert _code(_make(state, "/a", 2)) == "session_expired"
     assert _code(_make(state, "/a", 1)) == ""
@@ -85,20 +85,20 @@ def test_an_unknown_session_begins_with_its_first_call_only() -> None:
 @pytest.mark.parametrize(
     ("session", "sequence", "acked"), [(b"short", 1, 1), (ONE, 0, 0), (ONE, 1, 2), (ONE, 5, 0), (ONE, 1, -1)]
 )
-def test_an_impossible_call_id_is_refused_and_keeps_nothing(session: SessionId, sequence: int, acked: int) -> None:
+def test_invalid_call_id_is_refused_and_not_stored(session: SessionId, sequence: int, acked: int) -> None:
     state = MasterState()
     before = list(state.dump())
     assert _code(_make(state, "/a", sequence, acked, session, now=0)) == "invalid_argument"
     assert list(state.dump()) == before
 
 
-def test_unacknowledged_calls_of_a_session_are_limited_and_go_on_after_an_acknowledgement() -> None:
+def test_unacknowledged_calls_are_limited_until_acknowledged() -> None:
     state = MasterState()
     for sequence in range(1, OUTSTANDING_CALLS_MAX + 1):
         assert _code(_make(state, f"/{sequence}", sequence)) == ""
     refused = OUTSTANDING_CALLS_MAX + 1
     assert _code(_make(state, "/more", refused)) == "overloaded"
-    assert _code(_make(state, "/more", refused, acked=2)) == "", "the refusal must not be its result"
+    assert _code(_make(state, "/more", refused, acked=2)) == "", "the refusal must not be stored as the result"
     state.check_invariants()
 
 
@@ -136,7 +136,7 @@ def test_a_full_table_refuses_new_sessions_and_serves_old_ones() -> None:
     table.check_invariants()
 
 
-def test_a_full_table_gives_up_a_session_that_nobody_resends_for_any_more() -> None:
+def test_full_table_evicts_long_idle_session() -> None:
     table = SessionTable(sessions_max=2)
     for moment, session in enumerate((ONE, TWO), start=5):
         table.begin(CallId(session, 1, 1), moment)

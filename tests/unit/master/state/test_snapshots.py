@@ -1,8 +1,9 @@
-"""Do snapshots, quotas and changes of ranges keep the promises that users rely on, said one by one?"""
+"""Example-based tests of snapshots, quotas, and the commands that change byte ranges."""
 
 from __future__ import annotations
 
 import itertools
+import shlex
 import sys
 from collections.abc import Callable, Iterable
 from random import Random
@@ -11,12 +12,13 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
+from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state import extents as packing
 from dfs.master.state import quotas, sharing, snapshot_commands
-from dfs.master.state.commands import ExpireTrash, PutServer
+from dfs.master.state.commands import ExpireTrash, PutServer, RaiseLevel
 from dfs.master.state.views import Extent
 from dfs.net import messages as m
 from dfs.net import parts
@@ -25,7 +27,7 @@ SERVERS = [ServerId(bytes([number]) * 16) for number in (1, 2, 3)]
 SESSION = SessionId(b"s" * 16)
 MessageT = TypeVar("MessageT", bound=m.Message)
 
-# The dump of a state with /d/f, /d/e/g, /i (a copy of /d/f) and /h in the trash, made before there were snapshots.
+# A checkpoint in the format that predates snapshots, with /d/f, /d/e/g, /i (a copy of /d/f) and /h in the trash.
 OLD_DUMP = (
     "000000179a0001cd03e8ce0f731400030802cd03e800ce05265c000000005792019394c41001010101010101010101010101010101a26330a3"
     "683a30a17294c41002020202020202020202020202020202a26331a3683a31a17294c41003030303030303030303030303030303a26332a368"
@@ -104,7 +106,7 @@ def rows_of(state: MasterState, tag: int) -> list[Any]:
 # --- snapshots
 
 
-def test_a_snapshot_stays_as_it_was_whatever_happens_to_the_directory(master: Master) -> None:
+def test_snapshot_is_unaffected_by_later_changes(master: Master) -> None:
     kept = master.put("/d/e/f")
     master.put("/d/gone")
     master.ok(m.SnapshotReply, m.CreateSnapshot, "/d", "s")
@@ -121,7 +123,7 @@ def test_a_snapshot_stays_as_it_was_whatever_happens_to_the_directory(master: Ma
     assert master.extents("/d/.snapshot/s/e/f") == [Extent(kept, 0, 10)]
 
 
-def test_chunks_go_when_the_last_of_file_snapshot_and_trash_goes(master: Master) -> None:
+def test_chunk_is_released_with_last_file_or_snapshot(master: Master) -> None:
     handle = master.put("/d/f")
     master.ok(m.SnapshotReply, m.CreateSnapshot, "/d", "s")
     master.ok(m.DeleteReply, m.Delete, "/d/f", skip_trash=True)
@@ -135,7 +137,7 @@ def test_chunks_go_when_the_last_of_file_snapshot_and_trash_goes(master: Master)
 
 
 def calls_during(action: Callable[[], Any]) -> int:
-    """Return how many Python functions ran: a measure of work that no other process can disturb."""
+    """Count the Python function calls of `action`, a measure of work that does not depend on machine load."""
     count = 0
 
     def note(_frame: Any, event: str, _argument: Any) -> None:
@@ -150,7 +152,7 @@ def calls_during(action: Callable[[], Any]) -> int:
     return count
 
 
-def test_making_and_restoring_a_snapshot_takes_no_more_work_for_many_files_than_for_one() -> None:
+def test_create_and_restore_take_constant_work() -> None:
     def work(files: int) -> tuple[int, int]:
         master = Master()
         for number in range(files):
@@ -159,7 +161,7 @@ def test_making_and_restoring_a_snapshot_takes_no_more_work_for_many_files_than_
         return made, calls_during(lambda: master.call(m.RestoreSnapshot, "/d", "s", "", "before"))
 
     for one, many in zip(work(1), work(700), strict=True):
-        assert many < one + 50  # a few more where a table of 700 is deeper; not one for each file
+        assert many < one + 50  # allows a few calls for the larger table, but not one per file
 
 
 def test_a_change_after_a_snapshot_copies_its_directory_once_and_no_other() -> None:
@@ -176,8 +178,8 @@ def test_a_change_after_a_snapshot_copies_its_directory_once_and_no_other() -> N
 
 @pytest.fixture
 def large(master: Master, monkeypatch: pytest.MonkeyPatch) -> Master:
-    """A snapshot of a directory of ten files, which is too large to be copied at once."""
-    monkeypatch.setattr(sharing, "AT_ONCE_MAX", 3)
+    """Return a master with a snapshot of a ten-file directory that has to be copied incrementally."""
+    monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 3)
     monkeypatch.setattr(sharing, "STEP_MAX", 4)
     for number in range(10):
         master.put(f"/d/{number}")
@@ -186,24 +188,24 @@ def large(master: Master, monkeypatch: pytest.MonkeyPatch) -> Master:
     return master
 
 
-def test_a_large_directory_is_copied_in_steps_and_the_call_succeeds_when_it_is_sent_again(large: Master) -> None:
+def test_large_directory_is_copied_incrementally_and_retry_succeeds(large: Master) -> None:
     large.sequence += 1
     touch = m.Touch(parts.CallId(SESSION, large.sequence, large.sequence), "/d/5", 77)
     replies: list[m.Message] = []
     while not replies or isinstance(replies[-1], m.ErrorReply):
         replies.append(large.apply(touch))
         large.state.check_invariants()
-    told = [reply.text for reply in replies if isinstance(reply, m.ErrorReply)]
-    assert [text[text.index("(") :] for text in told] == [
+    texts = [reply.text for reply in replies if isinstance(reply, m.ErrorReply)]
+    assert [text[text.index("(") :] for text in texts] == [
         f"({count} are done); try again in a moment" for count in (0, 4, 8)
     ]
     assert all(reply.code == "overloaded" for reply in replies if isinstance(reply, m.ErrorReply))
-    assert large.apply(touch) == replies[-1], "the outcome is remembered as that of any call"
+    assert large.apply(touch) == replies[-1], "the final result is stored in the session"
     assert large.state.stat("/d/5").mtime_ms == 77
     assert large.state.stat("/d/.snapshot/s/5").mtime_ms == 1_000
 
 
-def test_many_files_into_a_large_directory_wait_together_and_none_fails(large: Master) -> None:
+def test_commit_many_waits_as_a_whole_for_incremental_copy(large: Master) -> None:
     chunk, extent = large.chunk(10), parts.NewExtent(0, 0, 10)
     files = tuple(parts.PackedFile(path, (extent,)) for path in ("/other/x", "/d/x", "/d/y"))
     replies = [large.call(m.CommitMany, (chunk,), files, 3)]
@@ -216,7 +218,7 @@ def test_many_files_into_a_large_directory_wait_together_and_none_fails(large: M
     large.state.check_invariants()
 
 
-def test_other_calls_and_the_leader_carry_the_copy_on(large: Master) -> None:
+def test_any_command_advances_incremental_copy(large: Master) -> None:
     assert large.state.next_trash_expiry_ms() is None
     assert large.refused(m.Touch, "/d/5").code == "overloaded"
     assert large.state.next_trash_expiry_ms() == large.state.clock_ms
@@ -226,7 +228,7 @@ def test_other_calls_and_the_leader_carry_the_copy_on(large: Master) -> None:
     large.ok(m.StatReply, m.Touch, "/d/5")
 
 
-def test_a_copy_in_the_making_survives_a_dump_and_goes_on_alike(large: Master) -> None:
+def test_incremental_copy_resumes_from_checkpoint(large: Master) -> None:
     assert large.refused(m.Touch, "/d/5").code == "overloaded"
     pieces = list(large.state.dump())
     assert list(import_pieces(list(export_lines(pieces, cluster="c", log_index=5)))) == pieces
@@ -242,7 +244,7 @@ def test_a_copy_in_the_making_survives_a_dump_and_goes_on_alike(large: Master) -
 
 
 @pytest.mark.parametrize("steps", [0, 1, 5])
-def test_a_copy_that_nobody_needs_any_more_is_given_up(large: Master, steps: int) -> None:
+def test_unneeded_incremental_copy_is_discarded(large: Master, steps: int) -> None:
     assert large.refused(m.Touch, "/d/5").code == "overloaded"
     for _ in range(steps):
         large.ok(m.StatReply, m.Touch, "/other/f")
@@ -254,7 +256,7 @@ def test_a_copy_that_nobody_needs_any_more_is_given_up(large: Master, steps: int
     assert len(large.state.chunks) == 1
 
 
-def test_a_part_of_a_large_directory_is_restored_after_the_present_was_kept_by_hand(large: Master) -> None:
+def test_partial_restore_in_large_directory_needs_manual_safety_snapshot(large: Master) -> None:
     reply = large.refused(m.RestoreSnapshot, "/d", "s", "5", "before")
     assert (reply.code, "dfs snapshot create" in reply.text) == ("limit_exceeded", True)
     large.ok(m.SnapshotReply, m.CreateSnapshot, "/d", "before")
@@ -262,7 +264,7 @@ def test_a_part_of_a_large_directory_is_restored_after_the_present_was_kept_by_h
     assert [isinstance(reply, m.StatReply) for reply in replies] == [False, False, False, True]
 
 
-def test_a_dump_keeps_what_is_shared_and_loads_to_the_same_dump(master: Master) -> None:
+def test_checkpoint_preserves_sharing(master: Master) -> None:
     for number in range(50):
         master.put(f"/d/e/{number:04}")
     before = len(rows_of(master.state, 4))
@@ -280,7 +282,7 @@ def test_a_dump_keeps_what_is_shared_and_loads_to_the_same_dump(master: Master) 
     assert list(import_pieces(lines)) == pieces
 
 
-def test_a_dump_from_before_there_were_snapshots_loads() -> None:
+def test_checkpoint_predating_snapshots_loads() -> None:
     data, pieces = bytes.fromhex(OLD_DUMP), []
     while data:
         size = int.from_bytes(data[:4], "big")
@@ -293,7 +295,8 @@ def test_a_dump_from_before_there_were_snapshots_loads() -> None:
     assert state.list_snapshots("/", ("", ""))[0] == ()
 
 
-def test_nothing_in_a_snapshot_can_be_changed_and_the_error_says_so(master: Master) -> None:
+def test_snapshots_are_read_only(master: Master) -> None:
+    master.apply(RaiseLevel(LEVEL))
     master.put("/d/f")
     master.put("/x")
     master.ok(m.SnapshotReply, m.CreateSnapshot, "/d", "s")
@@ -315,7 +318,7 @@ def test_nothing_in_a_snapshot_can_be_changed_and_the_error_says_so(master: Mast
     for command, arguments in tries:
         reply = master.refused(command, *arguments)
         assert reply.code == "read_only", (command, reply)
-        assert "never changes" in reply.text
+        assert "is read-only" in reply.text
     reply = master.refused(m.MakeDirectory, "/d/.snapshot")
     assert reply.code == "invalid_name"
     assert "reserved" in reply.text
@@ -334,7 +337,7 @@ def test_a_directory_with_snapshots_is_renamed_with_them_but_not_removed(master:
     master.ok(m.DeleteReply, m.Delete, "/b", recursive=True)
 
 
-def test_restore_brings_back_a_directory_or_a_part_and_keeps_the_present(master: Master) -> None:
+def test_full_and_partial_restore_with_safety_snapshot(master: Master) -> None:
     kept = master.put("/d/e/f")
     master.put("/d/g")
     master.ok(m.SnapshotReply, m.CreateSnapshot, "/d", "s")
@@ -362,7 +365,8 @@ def test_the_number_of_snapshots_is_limited(master: Master, monkeypatch: pytest.
 # --- quotas
 
 
-def test_every_command_that_adds_is_stopped_by_a_full_quota_of_names(master: Master) -> None:
+def test_name_quota_stops_every_growing_command(master: Master) -> None:
+    master.apply(RaiseLevel(LEVEL))
     master.put("/x/f")
     for path in ("/q/a", "/q/b"):
         master.put(path)
@@ -385,13 +389,13 @@ def test_every_command_that_adds_is_stopped_by_a_full_quota_of_names(master: Mas
     for command, arguments in tries:
         reply = master.refused(command, *arguments)
         assert reply.code == "quota_exceeded", (command, reply)
-        assert "'/q' is 2 files and directories; 2 are there" in reply.text
+        assert "'/q' is 2 files and directories; 2 are used" in reply.text
         assert reply.details == {"directory": "/q"}
-    master.ok(m.StatReply, m.Rename, "/q/a", "/q/z")  # within the directory nothing is added
-    master.ok(m.StatReply, m.Rename, "/x/f", "/q/z", True)  # one goes, one comes
+    master.ok(m.StatReply, m.Rename, "/q/a", "/q/z")  # a rename within the directory adds no name
+    master.ok(m.StatReply, m.Rename, "/x/f", "/q/z", True)  # nor does replacing a file
 
 
-def test_every_command_that_adds_is_stopped_by_a_full_quota_of_bytes(master: Master) -> None:
+def test_space_quota_stops_every_growing_command(master: Master) -> None:
     master.put("/x/f", 10)
     master.put("/q/a", 10, replication=2)
     master.ok(m.QuotaReply, m.SetQuota, "/q", -1, 20)
@@ -409,12 +413,24 @@ def test_every_command_that_adds_is_stopped_by_a_full_quota_of_bytes(master: Mas
         reply = master.refused(command, *arguments)
         assert reply.code == "quota_exceeded", (command, reply)
         assert "20 bytes with all replicas; 20 are used" in reply.text
-    master.ok(m.StatReply, m.WriteRange, "/q/a", 9, (chunk,), (extent,))  # as long as before
+    master.ok(m.StatReply, m.WriteRange, "/q/a", 9, (chunk,), (extent,))  # the size is unchanged
     master.ok(m.StatReply, m.Truncate, "/q/a", 5)
     master.ok(m.SetReplicationReply, m.SetReplication, "/q/a", 3)
 
 
-def test_a_quota_follows_a_rename_and_goes_with_its_directory(master: Master) -> None:
+@pytest.mark.parametrize("path", ["/plain", "/two words", "/it's $(id)", "/back\\slash", "/" + "long " * 50])
+@pytest.mark.parametrize(("limits", "option"), [((1, 0), ["--names", "N"]), ((0, 30), ["--bytes", "SIZE"])])
+def test_quota_hint_quotes_the_path_for_the_shell(
+    master: Master, path: str, limits: tuple[int, int], option: list[str]
+) -> None:
+    master.apply(RaiseLevel(LEVEL))
+    master.put(f"{path}/a")
+    master.ok(m.QuotaReply, m.SetQuota, path, *limits)
+    hint = master.refused(m.Copy, f"{path}/a", f"{path}/b").text.partition("raise the quota: ")[2]
+    assert hint == shlex.join(["dfs", "quota", "set", *option, path])
+
+
+def test_quota_follows_rename_and_is_dropped_on_delete(master: Master) -> None:
     master.put("/a/q/f")
     master.ok(m.QuotaReply, m.SetQuota, "/a/q", 1)
     master.ok(m.StatReply, m.Rename, "/a", "/b")
@@ -425,7 +441,7 @@ def test_a_quota_follows_a_rename_and_goes_with_its_directory(master: Master) ->
     assert master.state.list_quotas("/", "", is_effective=False)[0] == ()
 
 
-def test_what_is_deleted_or_in_a_snapshot_does_not_count(master: Master) -> None:
+def test_trash_and_snapshots_do_not_count_towards_quota(master: Master) -> None:
     master.put("/q/a")
     master.ok(m.QuotaReply, m.SetQuota, "/q", 1, 30)
     master.ok(m.SnapshotReply, m.CreateSnapshot, "/q", "s")
@@ -435,7 +451,7 @@ def test_what_is_deleted_or_in_a_snapshot_does_not_count(master: Master) -> None
     assert (quota.names_used, quota.stored_size_used) == (1, 30)
 
 
-def test_a_limit_below_the_use_only_stops_growth(master: Master) -> None:
+def test_limit_below_usage_only_stops_growth(master: Master) -> None:
     for name in "abc":
         master.put(f"/q/{name}")
     master.ok(m.QuotaReply, m.SetQuota, "/q", 1, 1)
@@ -458,7 +474,7 @@ def test_the_number_of_quotas_is_limited(master: Master, monkeypatch: pytest.Mon
 # --- ranges
 
 
-def test_an_overwrite_in_place_splits_an_extent_and_frees_what_it_covers(master: Master) -> None:
+def test_overwrite_splits_extent_and_frees_covered_chunks(master: Master) -> None:
     old = master.put("/f", 10)
     status = master.write("/f", 3, 4)
     found = master.extents("/f")
@@ -473,7 +489,7 @@ def test_an_overwrite_in_place_splits_an_extent_and_frees_what_it_covers(master:
     assert [extent.length for extent in master.extents("/f")] == [12]
 
 
-def test_an_overwrite_of_another_version_or_beyond_the_end_is_refused(master: Master) -> None:
+def test_overwrite_of_stale_version_or_past_end_is_refused_at_level_1(master: Master) -> None:
     master.put("/f", 10)
     version = master.state.stat("/f").version
     master.write("/f", 0, 5, version=version)
@@ -483,7 +499,7 @@ def test_an_overwrite_of_another_version_or_beyond_the_end_is_refused(master: Ma
     assert (reply.code, "no holes" in reply.text) == ("invalid_argument", True)
 
 
-def test_merging_extents_keeps_the_time_and_needs_the_version(master: Master) -> None:
+def test_merging_extents_keeps_mtime_and_requires_version(master: Master) -> None:
     master.put("/f", 10)
     master.ok(m.StatReply, m.Touch, "/f", 77)
     status = master.write("/f", 0, 10, version=master.state.stat("/f").version, is_same_content=True)
@@ -494,7 +510,7 @@ def test_merging_extents_keeps_the_time_and_needs_the_version(master: Master) ->
         assert reply.code == "invalid_argument"
 
 
-def test_truncate_cuts_at_any_byte_and_never_makes_longer(master: Master) -> None:
+def test_truncate_shortens_but_cannot_extend_at_level_1(master: Master) -> None:
     first, second = master.put("/f", 10), None
     chunk = master.chunk(6)
     second = chunk.handle
@@ -509,7 +525,7 @@ def test_truncate_cuts_at_any_byte_and_never_makes_longer(master: Master) -> Non
     assert master.state.chunk(first) is None
 
 
-def test_concat_joins_in_order_and_the_sources_vanish_or_stay(master: Master) -> None:
+def test_concat_appends_in_order_and_optionally_keeps_sources(master: Master) -> None:
     one, two, three = (master.put(path, 10) for path in ("/1", "/2", "/3"))
     status = master.ok(m.StatReply, m.Concat, "/1", ("/3", "/2"), True).status
     assert (status.size, master.names()) == (30, ["1", "2", "3"])
@@ -523,22 +539,22 @@ def test_concat_joins_in_order_and_the_sources_vanish_or_stay(master: Master) ->
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_cut_at_any_range_puts_together_again_to_the_same_bytes(seed: int) -> None:
+def test_split_at_any_range_preserves_all_bytes(seed: int) -> None:
     rng = Random(seed)
     lengths = [rng.randint(1, 9) for _ in range(rng.randint(1, 12))]
     extents = [Extent(ChunkHandle(bytes([number]) * 16), rng.randint(0, 5), n) for number, n in enumerate(lengths, 1)]
     packed, size = packing.pack(extents), sum(lengths)
     start = rng.randint(0, size)
     stop = rng.randint(start, size)
-    cut = packing.cut(packed, size, start, stop)
+    split = packing.split(packed, size, start, stop)
     whole = [byte for handle, offset, length in extents for byte in ((handle, offset + n) for n in range(length))]
 
     def bytes_of(found: Iterable[Extent | None]) -> list[tuple[bytes, int]]:
         return [(e.handle, e.chunk_offset + n) for e in found if e is not None for n in range(e.length)]
 
-    head_size = packing.end(cut.head) if cut.head else 0
-    head = packing.window(cut.head, head_size, 0, 99)[1]
-    assert bytes_of([*head, cut.before]) == whole[:start]
-    tail = packing.window(packed, size, len(extents) - len(cut.tail) // packing.RECORD.size, 99)[1]
-    assert bytes_of([cut.after, *tail]) == whole[stop:]
-    assert cut.head + packing.pack(cut.removed, head_size) + cut.tail == packed
+    head_size = packing.end(split.head) if split.head else 0
+    head = packing.window(split.head, head_size, 0, 99)[1]
+    assert bytes_of([*head, split.before]) == whole[:start]
+    tail = packing.window(packed, size, len(extents) - len(split.tail) // packing.RECORD.size, 99)[1]
+    assert bytes_of([split.after, *tail]) == whole[stop:]
+    assert split.head + packing.pack(split.removed, head_size) + split.tail == packed

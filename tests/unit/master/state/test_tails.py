@@ -1,4 +1,4 @@
-"""Does the replicated state keep tails and appenders right: opened, sealed, remembered, dumped, and in nobody's way?"""
+"""The replicated state of record append: opening and sealing tails, appender states, quotas and checkpoints."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def refusal(reply: m.Message) -> str:
     return reply.code
 
 
-def test_a_sealed_tail_is_the_new_end_of_its_file(master: Master) -> None:
+def test_sealed_tail_is_appended_to_its_file(master: Master) -> None:
     assert master.begin() == m.Done()
     assert master.commit(60) == m.Done()
     assert master.begin() == m.Done()
@@ -90,7 +90,7 @@ def test_a_sealed_tail_is_the_new_end_of_its_file(master: Master) -> None:
     assert (view.status.size, view.status.extent_count) == (100, 2)
 
 
-def test_a_tail_without_records_leaves_the_file_as_it_was(master: Master) -> None:
+def test_empty_tail_leaves_file_unchanged(master: Master) -> None:
     master.begin()
     before = master.state.stat("/log")
     assert master.commit(0) == m.Done()
@@ -106,11 +106,11 @@ def test_a_file_has_one_tail_and_a_tail_is_sealed_once(master: Master) -> None:
     master.commit(10)
     assert refusal(master.commit(20, handle=tail.handle)) == Conflict.code
     master.begin()
-    assert refusal(master.commit(20, handle=tail.handle)) == Conflict.code, "the next tail is not the last one"
+    assert refusal(master.commit(20, handle=tail.handle)) == Conflict.code, "a stale seal must not close the next tail"
     assert master.state.stat("/log").size == 10
 
 
-def test_a_tail_begins_only_on_the_file_whose_appenders_were_read(master: Master) -> None:
+def test_begin_tail_requires_expected_inode_and_version(master: Master) -> None:
     master.begin()
     master.commit(10)
     status = master.state.stat("/log")
@@ -119,7 +119,7 @@ def test_a_tail_begins_only_on_the_file_whose_appenders_were_read(master: Master
     assert refusal(master.begin(path="/other", inode=status.inode, version=status.version)) == Conflict.code
 
 
-def test_impossible_tails_and_seals_are_refused(master: Master) -> None:
+def test_invalid_tails_and_seals_are_refused(master: Master) -> None:
     assert refusal(master.begin(handle=ChunkHandle(b"short"))) == InvalidArgument.code
     assert refusal(master.begin(servers=())) == InvalidArgument.code
     assert refusal(master.begin(servers=(SERVERS[0], SERVERS[0]))) == InvalidArgument.code
@@ -144,12 +144,12 @@ def test_only_a_tail_from_before_an_import_is_sealed_outside_its_chain(master: M
     assert chunk.servers == SERVERS[2:]
 
 
-def test_a_tail_allocated_before_the_horizon_is_refused_and_a_known_one_never_is(master: Master) -> None:
+def test_orphan_horizon_applies_to_begin_but_not_to_seal(master: Master) -> None:
     old = master.handle()
     master.begin("/known", handle=master.handle())
     master.now_ms += 2 * DAY_MS
     assert refusal(master.begin(handle=old)) == Conflict.code
-    assert master.commit(10, path="/known") == m.Done(), "what was acknowledged is taken in, however old its chunk is"
+    assert master.commit(10, path="/known") == m.Done(), "an open tail can be sealed regardless of its age"
 
 
 @pytest.mark.parametrize(
@@ -171,21 +171,21 @@ def test_a_tail_allocated_before_the_horizon_is_refused_and_a_known_one_never_is
         (m.SetReplication, ("/d/log", 2)),
     ],
 )
-def test_what_needs_a_sealed_file_waits_for_the_seal_under_the_same_call(
+def test_conflicting_command_succeeds_on_retry_after_seal(
     master: Master, command: type[m.Mutation], args: tuple[Any, ...]
 ) -> None:
     master.call(m.MakeDirectory, "/d")
     master.call(m.Touch, "/other")
     master.begin("/d/log")
     assert refusal(master.call(command, *args)) == TailOpen.code
-    assert refusal(master.call(command, *args, again=True)) == TailOpen.code, "the refusal is not the call's outcome"
+    assert refusal(master.call(command, *args, again=True)) == TailOpen.code, "a retry is still blocked"
     master.commit(10, path="/d/log")
     reply = master.call(command, *args, again=True)
     assert not isinstance(reply, m.ErrorReply), reply
-    assert master.call(command, *args, again=True) == reply, "and the outcome is remembered"
+    assert master.call(command, *args, again=True) == reply, "the final result is stored in the session"
 
 
-def test_a_growing_file_is_not_located_among_many(master: Master) -> None:
+def test_bulk_locate_omits_extents_of_file_with_open_tail(master: Master) -> None:
     master.call(m.MakeDirectory, "/d")
     master.call(m.Touch, "/d/still")
     master.begin("/d/log")
@@ -195,7 +195,7 @@ def test_a_growing_file_is_not_located_among_many(master: Master) -> None:
         assert located == {f"{above}log": None, f"{above}still": ()}
 
 
-def test_what_does_not_touch_the_content_goes_on(master: Master) -> None:
+def test_unrelated_commands_do_not_wait_for_seal(master: Master) -> None:
     master.call(m.MakeDirectory, "/d")
     master.begin("/d/log")
     for command, args in (
@@ -208,7 +208,7 @@ def test_what_does_not_touch_the_content_goes_on(master: Master) -> None:
     assert master.commit(10, path="/d/log") == m.Done()
 
 
-def test_appenders_are_remembered_across_tails_renames_and_new_content(master: Master) -> None:
+def test_appenders_survive_seal_rename_and_overwrite(master: Master) -> None:
     master.begin()
     master.commit(10, AppenderState(A, 3, (4, 8)), AppenderState(B, 1, (0,)))
     inode = master.state.stat("/log").inode
@@ -219,7 +219,7 @@ def test_appenders_are_remembered_across_tails_renames_and_new_content(master: M
     assert master.state.tails.seeds(inode) == (AppenderState(A, 5, (18,)),)
 
 
-def test_silent_appenders_are_forgotten_after_their_time_and_others_are_not(master: Master) -> None:
+def test_only_idle_appenders_expire(master: Master) -> None:
     master.begin()
     master.commit(10, AppenderState(A, 3, ()))
     inode = master.state.stat("/log").inode
@@ -232,17 +232,17 @@ def test_silent_appenders_are_forgotten_after_their_time_and_others_are_not(mast
     assert not master.state.tails.has_silent(DAY_MS, master.state.clock_ms)
 
 
-def test_limits_of_tails_and_appenders_hold(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tail_and_appender_limits_are_enforced(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "OPEN_TAILS_MAX", 1)
     master.begin("/a")
     assert refusal(master.begin("/b")) == LimitExceeded.code
     assert not master.exists("/b")
     master.commit(10, AppenderState(A, 1, ()), path="/a")
-    monkeypatch.setattr(limits, "REMEMBERED_MAX", 1)
+    monkeypatch.setattr(limits, "APPENDERS_MAX", 1)
     assert refusal(master.begin("/b")) == LimitExceeded.code
 
 
-def test_a_reader_of_an_earlier_version_goes_on_while_records_are_appended(master: Master) -> None:
+def test_reader_of_prefix_version_continues_during_appends(master: Master) -> None:
     master.begin()
     master.commit(10)
     version = master.state.stat("/log").version
@@ -271,12 +271,12 @@ def test_dumps_and_exports_keep_tails_and_appenders(master: Master) -> None:
     imported = load_export(export_lines(master.state.dump(), cluster="demo", log_index=7), "file")
     for other in (loaded, imported):
         other.check_invariants()
-        assert list(other.dump())[1:] == list(master.state.dump())[1:], "all but when its life began"
+        assert list(other.dump())[1:] == list(master.state.dump())[1:], "only the header's creation time may differ"
         assert other.tails.all() == master.state.tails.all()
         assert other.tails.seeds(other.stat("/a").inode) == master.state.tails.seeds(master.state.stat("/a").inode)
 
 
-def test_what_is_kept_of_files_without_appenders_is_bounded(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_histories_without_appenders_are_bounded(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "IDLE_HISTORIES_MAX", 3)
     before = {}
     for path in ("/a", "/b", "/c", "/d", "/e"):
@@ -287,21 +287,21 @@ def test_what_is_kept_of_files_without_appenders_is_bounded(master: Master, monk
             loaded = MasterState()
             loaded.load(master.state.dump())
             master.state = loaded
-        if path == "/c":  # longer unused than the others, but for this
+        if path == "/c":  # use /a again, so that it is no longer the least recently used
             master.begin("/a")
             master.commit(5, AppenderState(A, 1, (5,)), path="/a")
             master.begin("/a")
             master.commit(5, path="/a", closed=(A,))
     assert list(master.state.tails.histories) == [master.state.stat(path).inode for path in ("/a", "/d", "/e")]
-    assert master.state.extents("/a", 0, 10, before["/a"]).extents, "a reader that began before goes on"
+    assert master.state.extents("/a", 0, 10, before["/a"]).extents, "a reader of an earlier version can continue"
     assert master.state.fault is None
 
 
 # --- quotas
 
 
-def test_a_tail_has_the_room_of_all_quotas_reserved(master: Master) -> None:
-    """Whatever it comes to, sealing it passes no quota; nobody else gets what it may still take."""
+def test_tail_reserves_space_in_all_quotas(master: Master) -> None:
+    """Sealing a tail of any size exceeds no quota, because other writers cannot use the reserved space."""
     master.call(m.MakeDirectory, "/d/e", True)
     master.call(m.SetQuota, "/d", 0, 1000)
     master.call(m.SetQuota, "/d/e", 0, 900)
@@ -318,8 +318,8 @@ def test_a_tail_has_the_room_of_all_quotas_reserved(master: Master) -> None:
     assert refusal(master.begin("/d/e/log", size_max=1)) == QuotaExceeded.code
 
 
-def test_a_command_of_an_earlier_version_reserves_nothing(master: Master) -> None:
-    """It stands in the journal, and was carried out when it came: what was appended since must not be lost now."""
+def test_old_begin_tail_entry_reserves_nothing(master: Master) -> None:
+    """The log entry succeeded originally, so it must succeed on replay, or acknowledged records would be lost."""
     master.call(m.MakeDirectory, "/d")
     master.call(m.SetQuota, "/d", 0, 200)
     assert refusal(master.begin("/d/log")) == QuotaExceeded.code
@@ -328,7 +328,7 @@ def test_a_command_of_an_earlier_version_reserves_nothing(master: Master) -> Non
     assert master.commit(100, path="/d/log") == m.Done()
 
 
-def test_a_replication_that_an_earlier_version_set_on_an_open_tail_is_set_when_its_journal_is_read_again(
+def test_setrep_on_unreserved_tail_replays_without_waiting(
     master: Master,
 ) -> None:
     master.call(m.MakeDirectory, "/d")
@@ -338,7 +338,7 @@ def test_a_replication_that_an_earlier_version_set_on_an_open_tail_is_set_when_i
     assert master.state.stat("/d/log").replication == 2
 
 
-def test_what_is_reserved_is_in_every_dump(master: Master) -> None:
+def test_reservations_survive_checkpoint_and_export(master: Master) -> None:
     master.call(m.MakeDirectory, "/d")
     master.call(m.SetQuota, "/d", 0, 1000)
     master.begin("/d/log", size_max=300)
@@ -350,7 +350,7 @@ def test_what_is_reserved_is_in_every_dump(master: Master) -> None:
         assert other.room_at("/d/x") == (100, "/d")
 
 
-def test_a_chain_that_lost_its_last_server_gives_the_reserved_room_back(master: Master) -> None:
+def test_reservation_is_released_when_chain_loses_last_server(master: Master) -> None:
     master.call(m.MakeDirectory, "/d")
     master.call(m.SetQuota, "/d", 0, 1000)
     master.begin("/d/log", size_max=300)
@@ -365,7 +365,7 @@ def test_a_chain_that_lost_its_last_server_gives_the_reserved_room_back(master: 
 # --- attributes
 
 
-def test_attributes_of_a_growing_file_need_no_seal_but_a_time_that_is_to_stay(master: Master) -> None:
+def test_only_explicit_mtime_change_waits_for_seal(master: Master) -> None:
     master.begin("/log")
     new = parts.NewAttributes(mode=0o600, uid=7, xattrs=(("user.a", b"b"),), mtime_us=parts.TIME_NOW)
     reply = master.call(m.SetAttributes, "/log", new)
@@ -383,7 +383,7 @@ def test_attributes_of_a_growing_file_need_no_seal_but_a_time_that_is_to_stay(ma
     assert (closed.is_open, closed.status.mtime_ms) == (False, 5)
 
 
-def test_a_directory_with_a_growing_file_is_left_to_its_own_listing(master: Master) -> None:
+def test_directory_with_open_tail_needs_separate_listing(master: Master) -> None:
     def long_ones(path: str) -> list[str]:
         return [listed.path for listed in master.state.list_directories(path, "")[0] if listed.is_long]
 

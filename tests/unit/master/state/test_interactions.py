@@ -1,6 +1,6 @@
-"""Do features that were made apart agree in the replicated state: tails, packs, snapshots, quotas, trims?
+"""Interactions between features of the replicated state: record append, packs, snapshots, quotas and symbolic links.
 
-Histories mix all commands, on two masters one of which is dumped and loaded.
+The randomized test applies all kinds of commands to two masters, one of which is reloaded from checkpoints.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def whole(length: int = 10) -> tuple[parts.NewExtent, ...]:
     return (parts.NewExtent(0, 0, length),)
 
 
-def test_no_commit_takes_the_handle_of_an_open_tail() -> None:
+def test_commit_cannot_reuse_handle_of_open_tail() -> None:
     master, item = Master(), chunk(1)
     assert master.apply(BeginTail("/log", 0, 0, item.handle, SERVERS, 100)) == m.Done()
     taken = [
@@ -87,8 +87,8 @@ def test_no_commit_takes_the_handle_of_an_open_tail() -> None:
     assert (view.length, view.crc, view.reference_count) == (5, 9, 1)
 
 
-def test_a_pack_waits_for_a_large_directory_that_two_live_trees_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sharing, "AT_ONCE_MAX", 1)
+def test_pack_waits_for_copy_of_directory_shared_by_live_trees(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 1)
     monkeypatch.setattr(sharing, "STEP_MAX", 1)
     master = Master()
     for name in ("", "/a", "/b", "/c"):
@@ -112,17 +112,17 @@ def test_a_pack_waits_for_a_large_directory_that_two_live_trees_share(monkeypatc
 
 
 @pytest.mark.parametrize("path", ["/log/", "/d//", "/d/../log"])
-def test_a_path_that_can_be_none_waits_for_no_tail(path: str) -> None:
+def test_invalid_path_does_not_wait_for_tail(path: str) -> None:
     master = Master()
     master.apply(m.MakeDirectory(master.call(), "/d"))
     for number, known in enumerate(("/log", "/d/log"), 1):
         assert master.apply(BeginTail(known, 0, 0, chunk(number).handle, SERVERS, 100)) == m.Done()
     reply = master.apply(m.Delete(master.call(), path, True))
     assert isinstance(reply, m.ErrorReply)
-    assert reply.code == InvalidName.code, "no seal would help: the leader would try it for ever"
+    assert reply.code == InvalidName.code, "with tail_open, the leader would retry forever"
 
 
-def test_files_committed_together_may_grow_before_others_shrink() -> None:
+def test_atomic_commit_checks_net_quota_growth() -> None:
     master = Master()
     master.apply(RaiseLevel(LEVEL))
     master.apply(m.MakeDirectory(master.call(), "/d"))
@@ -134,7 +134,7 @@ def test_files_committed_together_may_grow_before_others_shrink() -> None:
     assert [master.state.stat(path).size for path in ("/d/a", "/d/b")] == [30, 10]
 
 
-def test_holes_beyond_any_size_are_refused_and_the_state_can_still_be_loaded() -> None:
+def test_oversized_holes_are_refused_and_state_still_loads() -> None:
     master = Master()
     master.apply(RaiseLevel(LEVEL))
     holes = (parts.NewExtent(parts.HOLE_NUMBER, 0, SIZE_TOTAL_MAX),) * 32
@@ -148,7 +148,7 @@ def test_holes_beyond_any_size_are_refused_and_the_state_can_still_be_loaded() -
     MasterState().load(master.state.dump())
 
 
-def test_what_was_deleted_comes_back_to_where_a_link_leads_by_now() -> None:
+def test_undelete_follows_symlink_created_since_deletion() -> None:
     master = Master()
     master.apply(RaiseLevel(LEVEL))
     master.apply(m.MakeDirectory(master.call(), "/d"))
@@ -164,7 +164,7 @@ def test_what_was_deleted_comes_back_to_where_a_link_leads_by_now() -> None:
     assert isinstance(master.apply(m.Undelete(master.call(), "/d/1")), m.StatReply), "deleted through the link"
 
 
-def test_a_link_that_leads_nowhere_keeps_no_other_file_of_a_pack_out() -> None:
+def test_broken_symlink_fails_only_its_own_file_in_pack() -> None:
     master = Master()
     master.apply(RaiseLevel(LEVEL))
     for path, link in (("/loop", b"loop"), ("/gone", b"none/../f")):
@@ -179,7 +179,7 @@ def test_a_link_that_leads_nowhere_keeps_no_other_file_of_a_pack_out() -> None:
     assert together.code == "link_loop"
 
 
-def test_a_file_that_is_repacked_keeps_what_was_set_meanwhile() -> None:
+def test_repack_keeps_concurrent_attribute_changes() -> None:
     master = Master()
     master.apply(RaiseLevel(LEVEL))
     master.apply(m.CommitFile(master.call(), "/f", (chunk(1),), whole(), 1, mtime_ms=5000))
@@ -195,16 +195,18 @@ def test_a_file_that_is_repacked_keeps_what_was_set_meanwhile() -> None:
     assert view.goal == 3
 
 
-# --- all commands together ---------------------------------------------------------------------------
+# --- random histories of all commands
 
 
-def scenery(state: MasterState) -> Any:
-    """Return what a Chooser wants to know of a state."""
+def model_view(state: MasterState) -> Any:
+    """Return a stand-in for the reference model, with the fields that a `Chooser` reads."""
     snapshots: dict[str, dict[str, Any]] = {}
     for item in state.list_snapshots("/", ("", ""))[0]:
         tree = _nodes(state, join(join(item.directory, ".snapshot"), item.name))
-        shelf = snapshots.setdefault(item.directory, {})
-        shelf[item.name] = SimpleNamespace(tree={"" if path == "/" else path: node for path, node in tree.items()})
+        snapshot_dir = snapshots.setdefault(item.directory, {})
+        snapshot_dir[item.name] = SimpleNamespace(
+            tree={"" if path == "/" else path: node for path, node in tree.items()}
+        )
     trash = {entry.trash_id: entry for entry in state.list_trash(0, 1000)[0]}
     chunks = {handle: state.chunk(handle) for handle, _ in state.chunks.chunks()}
     servers = {server.server_id: server for server in state.servers()}
@@ -221,10 +223,10 @@ def _nodes(state: MasterState, root: str = "") -> dict[str, NaiveFile | int]:
 
 
 class TailChooser(Chooser):
-    """Draws commands of tails, too."""
+    """A `Chooser` that also generates record append commands."""
 
     def __init__(self, rng: Random, state: MasterState) -> None:
-        super().__init__(rng, scenery(state), present=PRESENT)
+        super().__init__(rng, model_view(state), present=PRESENT)
         self.state = state
 
     def tail(self) -> m.Message:
@@ -236,7 +238,7 @@ class TailChooser(Chooser):
             return ExpireSessions(rng.choice([0, 60_000]), 1)
         if what < 7 or not opened:
             return self.begin()
-        return self.seal(rng.choice(opened).path, is_sound=rng.random() < 0.9)
+        return self.seal(rng.choice(opened).path, is_valid=rng.random() < 0.9)
 
     def begin(self) -> BeginTail:
         rng, path = self.rng, self.path(fresh=self.rng.random() < 0.3)
@@ -252,20 +254,20 @@ class TailChooser(Chooser):
             path, inode, version + (rng.random() < 0.05), rng.choice([handle] * 9 + [self.handle()]), (*servers,), 9
         )
 
-    def seal(self, path: str, *, is_sound: bool = True) -> CommitTail:
-        """Seal an open tail in a way that must succeed, or one that may not."""
+    def seal(self, path: str, *, is_valid: bool = True) -> CommitTail:
+        """Return a valid seal of an open tail, or one with a random handle unless `is_valid`."""
         rng, tail = self.rng, self.state.tails.at(path)
         assert tail is not None
         length = rng.choice([0, 1, 5, 9])
         servers = tail.servers[rng.randrange(len(tail.servers)) :] if length else ()
         ids = [bytes([number]) * 16 for number in range(4)]
         known = [parts.AppenderState(name, rng.randrange(9), (rng.randrange(9),)) for name in rng.sample(ids, 2)]
-        handle = tail.handle if is_sound else self.handle()
+        handle = tail.handle if is_valid else self.handle()
         return CommitTail(path, handle, length, 5 if length else 0, servers, (*known,), (*rng.sample(ids, 2),))
 
 
 class Mixture:
-    """Two masters fed the same commands; the second is dumped and loaded at times."""
+    """Two masters that apply the same commands. The second is occasionally reloaded from a checkpoint."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
@@ -296,7 +298,7 @@ class Mixture:
 
     def step(self) -> None:
         chooser, first = self.chooser, self.first
-        chooser.judge = scenery(first)
+        chooser.model = model_view(first)
         what, session, passed_ms, extra = chooser.step()
         if self.rng.random() < 0.35:
             what = chooser.tail()
@@ -324,7 +326,7 @@ class Mixture:
     waits = 0
 
     def apply(self, command: m.Message) -> m.Message:
-        """Apply a command as a leader does: tails in its way are sealed, and it comes again."""
+        """Apply a command as a leader does: seal the tails that block it, then retry."""
         first = self.first
         reply = self.apply_once(command)
         for _ in range(1000):
@@ -339,7 +341,7 @@ class Mixture:
             self.waits += 1
             first.check_invariants()
             reply = self.apply_once(command)
-        raise AssertionError(f"{command} never came through")
+        raise AssertionError(f"{command} was still blocked after 1000 retries")
 
 
 def _mix(rng: Random, count: int) -> None:
@@ -350,11 +352,9 @@ def _mix(rng: Random, count: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_all_commands_mixed_give_the_same_on_a_master_that_was_loaded(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_mixed_commands_give_same_state_after_reload(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if seed % 2:
-        monkeypatch.setattr(sharing, "AT_ONCE_MAX", 1)
+        monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 1)
         monkeypatch.setattr(sharing, "STEP_MAX", 1)
     monkeypatch.setattr(tails, "IDLE_HISTORIES_MAX", 2)
     _mix(Random(seed), 80)
