@@ -359,9 +359,9 @@ def with_present(state: MasterState, command: m.Message) -> m.Message:
         return command
     changes: dict[str, Any] = {}
     path = getattr(found, "source", getattr(found, "path", ""))
-    for field, place, of in (("inode", path, "inode"), ("version", path, "version")):
+    for field, target, of in (("inode", path, "inode"), ("version", path, "version")):
         if getattr(command, field, 0) == PRESENT:
-            changes[field] = _present(state, place, of)
+            changes[field] = _present(state, target, of)
     if getattr(command, "target_version", 0) == PRESENT:
         changes["target_version"] = _present(state, found.target, "version")
     if any(getattr(file, "version", 0) == PRESENT for file in getattr(found, "files", ())):

@@ -180,11 +180,11 @@ def test_checkpoint_with_chunks_in_commit_order_loads() -> None:
     state = _filled(60)
     pieces = list(state.dump())
     decoder = msgspec.msgpack.Decoder(checkpoint_rows.Chunks)
-    (place,) = [number for number, piece in enumerate(pieces) if piece[:2] == b"\x92\x02"]
-    rows = decoder.decode(pieces[place]).rows
+    (index,) = [number for number, piece in enumerate(pieces) if piece[:2] == b"\x92\x02"]
+    rows = decoder.decode(pieces[index]).rows
     assert [row.handle[0] for row in rows] == sorted(row.handle[0] for row in rows)
     Random(2).shuffle(rows)  # older checkpoints list chunks in commit order
-    pieces[place] = msgspec.msgpack.encode(checkpoint_rows.Chunks(rows))
+    pieces[index] = msgspec.msgpack.encode(checkpoint_rows.Chunks(rows))
     other = MasterState()
     other.load(pieces)
     other.check_invariants()

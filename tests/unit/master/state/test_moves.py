@@ -58,7 +58,7 @@ def seen(found: dict[str, int], path: str) -> m.SeenFile:
     above = [path]
     while parent := above[-1].rpartition("/")[0]:
         above.append(parent)
-    return m.SeenFile(path, tuple(found[place] for place in above))
+    return m.SeenFile(path, tuple(found[ancestor] for ancestor in above))
 
 
 @pytest.mark.parametrize("seed", range(12))
