@@ -30,7 +30,7 @@ from dfs.mount.protocol import Attributes
 from dfs.mount.truncation import Erase, Extent, Layout, resolve
 from dfs.net import messages as m
 from dfs.net.blocking import expect
-from dfs.net.parts import HOLE_NUMBER, FileStatus, Kind, NewAttributes, NewChunk, NewExtent
+from dfs.net.parts import HOLE_NUMBER, FileLock, FileStatus, Kind, NewAttributes, NewChunk, NewExtent
 
 DEVICE_XATTR: Final = "system.dfs.device"  # which one a special file stands for, as "major:minor"
 CONFLICTS_MAX: Final = 50  # changes by others that one commit gives way to; each time somebody got on
@@ -131,6 +131,10 @@ class MountClient(DfsClient):
     def lock_holder(self) -> LockHolder:
         """The locks of this client."""
         return self._locks
+
+    def held_locks(self) -> tuple[FileLock, ...]:
+        """Return the locks that the masters hold for this client."""
+        return self._ask(m.ListLocks(self._locks.id), m.ListLocksReply).locks
 
     def look(self, path: str) -> FileStatus:
         """Return what is at a path, of a symbolic link about itself; raise `NotFound`."""

@@ -87,10 +87,19 @@ class Folder:
             self._feed.start()
         attributes = AttributeRequests(self._nodes, names, self._files)
         self.handlers: dict[type[k.Body], Handler] = {**names.handlers, **self._files.handlers, **attributes.handlers}
-        self._locks = LockRequests(client.lock_holder, self._nodes, notify, self.handlers, self._files.lock)
+        earlier = notes.lock_holder()
+        self._locks = LockRequests(
+            client.lock_holder,
+            self._nodes,
+            notify,
+            self.handlers,
+            self._files.lock,
+            notes=notes,
+            inherited=None if earlier is None else client.held_locks,
+        )
         self.handlers |= self._locks.handlers
         client.lock_holder.note = notes.note_lock_holder
-        if (earlier := notes.lock_holder()) is not None:
+        if earlier is not None:
             client.lock_holder.resume(earlier)
 
     def noting(self, header: k.Header, body: k.Body) -> AbstractContextManager[int]:

@@ -11,7 +11,8 @@ import errno
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,9 +21,11 @@ from dfs.errors import DfsError, LimitExceeded
 from dfs.log import get_logger
 from dfs.mount import protocol as k
 from dfs.mount.error_numbers import error_number
+from dfs.mount.lock_owners import LockOwners, Owner
 from dfs.mount.moved import MOVED
 from dfs.mount.names import Handler, refusal
 from dfs.mount.nodes import NO_MARK, Node, Nodes
+from dfs.mount.notes import Notes
 from dfs.mount.open_files import Notify
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileLock
@@ -49,8 +52,12 @@ class _Waiting:
 class _Taking:
     """A lock that the masters are asked for. `is_closed`: its owner has closed the file meanwhile, or was killed."""
 
-    owner: tuple[int, int, bool]
+    owner: Owner
     is_closed: bool = False
+
+
+def _owner_of(lock: FileLock) -> Owner:
+    return Owner(lock.inode, lock.owner, lock.is_flock)
 
 
 class LockRequests:
@@ -63,11 +70,19 @@ class LockRequests:
         notify: Notify,
         handlers: dict[type[k.Body], Handler],
         locking: Callable[[int, Node], None] = lambda _handle, _node: None,
+        *,
+        notes: Notes | None = None,
+        inherited: Callable[[], Iterable[FileLock]] | None = None,
     ) -> None:
         """`handlers`: those of other requests; where a program closes a file, its locks go with it. `locking`
-        hears of each handle through which a file is about to be locked."""
+        hears of each handle through which a file is about to be locked. `inherited`: lists the held locks, if an
+        earlier daemon took any."""
         self._holder, self._nodes, self._notify = holder, nodes, notify
         self._locking = locking
+        self._owners = LockOwners(notes or Notes())
+        self._list_inherited = inherited
+        self._inherited: dict[int, set[Owner]] = {}  # by inode
+        self._flush_file, self._release_file = handlers[k.Flush], handlers[k.Release]
         self._changed = threading.Condition()
         self._waiting: dict[int, _Waiting] = {}  # by request
         self._taking: set[_Taking] = set()
@@ -76,14 +91,14 @@ class LockRequests:
         self.handlers: dict[type[k.Body], Handler] = {
             k.GetLock: self._get,
             k.SetLock: self._set,
-            k.Flush: self._closing(handlers[k.Flush], is_flock=False),
-            k.Release: self._closing(handlers[k.Release], is_flock=True),
+            k.Flush: self._flush,
+            k.Release: self._release,
         }
 
     # --- requests -------------------------------------------------------------------------------------------
 
     def _get(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        reply = self._holder.blocker(self._wanted(self._nodes[header.node], body))
+        reply = self._after_releases(self._holder.blocker, self._wanted(self._nodes[header.node], body))
         if reply.blocker is None:
             return (k.lock(0, LOCK_END - 1, k.UNLOCKED, 0),)
         found = reply.blocker
@@ -109,7 +124,8 @@ class LockRequests:
             return ()
         self._locking(body[0], node)
         waiting = _Waiting(header.unique, node, lock)
-        reply = self._take(lock)
+        self._owners.add(body[0], _owner_of(lock))
+        reply = self._take(lock) if body[7] else self._after_releases(self._take, lock)
         if reply.blocker is not None and not body[7]:
             raise refusal(errno.EAGAIN)
         if reply.blocker is None:
@@ -127,8 +143,20 @@ class LockRequests:
             self._waiting[header.unique] = waiting
         return None
 
+    def _after_releases(self, ask: Callable[[FileLock], m.LockReply], lock: FileLock) -> m.LockReply:
+        """Take or test a lock, and try again if the conflicting lock belongs to a file that was just closed here."""
+        awaited: set[Owner] = set()
+        while True:
+            reply = ask(lock)
+            if reply.blocker is None or reply.holder != self._holder.id:
+                return reply
+            owner = _owner_of(reply.blocker)
+            if owner in awaited or not self._owners.await_release(owner):
+                return reply
+            awaited.add(owner)
+
     def _take(self, lock: FileLock) -> m.LockReply:
-        taking = _Taking((lock.inode, lock.owner, lock.is_flock))
+        taking = _Taking(_owner_of(lock))
         with self._changed:
             self._taking.add(taking)
         try:
@@ -142,24 +170,55 @@ class LockRequests:
             if taking.is_closed:  # the masters may have unlocked it first
                 self._give_up_all(*taking.owner)
 
-    def _closing(self, handler: Handler, *, is_flock: bool) -> Handler:
-        """Return a handler that does the same, and then unlocks what a closed descriptor or file had locked."""
+    def _flush(self, header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
+        """Close a descriptor, and release the `fcntl` locks of its process on that file."""
+        node = self._nodes.get(header.node)  # None: the process that opened it was killed, and the node is forgotten
+        try:
+            return self._flush_file(header, body)
+        finally:
+            if node is not None:
+                process = Owner(node.inode, body[1], is_flock=False)
+                self._unlock(node, [process])
+                self._owners.flushed(body[0], process)
 
-        def close(header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
-            node, owner = self._nodes.get(header.node), body[1]  # None: who opened it was killed, and it is forgotten
-            try:
-                return handler(header, body)
-            finally:
-                if node is not None and self._holder.may_have(node.inode, owner, is_flock=is_flock):
-                    content = node.content
-                    if content is not None and content.needs_commit:
-                        content.commit_quietly()
-                    with self._changed:
-                        for taking in self._taking:
-                            taking.is_closed |= taking.owner == (node.inode, owner, is_flock)
-                    self._give_up_all(node.inode, owner, is_flock)
+    def _release(self, header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
+        """Release the `flock` and OFD locks of an open file, then close it. In this order, an async mount's batching
+        delay does not apply to a locked file."""
+        node, handle = self._nodes.get(header.node), body[0]
+        try:
+            named = [] if node is None else [Owner(node.inode, body[1], is_flock=True), *self._orphans(node)]
+            self._unlock(node, self._owners.begin_release(handle, self._with_locks(named)))
+        finally:
+            self._owners.end_release(handle)
+            answer = self._release_file(header, body)
+        return answer
 
-        return close
+    def _orphans(self, node: Node) -> set[Owner]:
+        """Return the owners that an earlier daemon left on a file, if its last handle is being released. Earlier
+        releases did not record which handle holds an OFD lock."""
+        if node.content is None or node.content.user_count > 1:
+            return set()
+        if (list_inherited := self._list_inherited) is not None:
+            with suppress(DfsError):  # the next RELEASE tries again
+                for lock in list_inherited():
+                    self._inherited.setdefault(lock.inode, set()).add(_owner_of(lock))
+                self._list_inherited = None
+        return self._inherited.pop(node.inode, set())
+
+    def _with_locks(self, owners: list[Owner]) -> list[Owner]:
+        return [owner for owner in owners if self._holder.may_have(owner.inode, owner.id, is_flock=owner.is_flock)]
+
+    def _unlock(self, node: Node | None, owners: list[Owner]) -> None:
+        """Commit a file and release all locks of these owners, if they have any."""
+        owners = self._with_locks(owners)
+        content = None if node is None else node.content
+        if owners and content is not None and content.needs_commit:
+            content.commit_quietly()
+        for owner in owners:
+            with self._changed:
+                for taking in self._taking:
+                    taking.is_closed |= taking.owner == owner
+            self._give_up_all(*owner)
 
     def interrupt(self, unique: int) -> None:
         """Hear that a program got a signal: it waits no more."""

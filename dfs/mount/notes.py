@@ -34,6 +34,7 @@ APPENDED: Final = 10  # extra: the request
 SENDING: Final = 11  # extra: what was noted before this number is being committed
 LOCKS: Final = 14  # the name of who has the locks of this folder
 ABSENT: Final = 15  # a name that the kernel keeps as absent from a directory
+LOCK_OWNER: Final = 16  # an owner that has locked through the handle `key`
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RUN_SIZE: Final = 64 * 1024  # bytes of room for what is written bit by bit
@@ -73,6 +74,14 @@ class HandleNote(msgspec.Struct, array_like=True):
     pages: tuple[tuple[int, str], ...] = ()
     number: int = -1
     names: tuple[str, ...] = ()
+
+
+class LockOwnerNote(msgspec.Struct, array_like=True):
+    """The fields of `dfs.mount.lock_owners.Owner`."""
+
+    inode: int
+    owner: int
+    is_flock: bool
 
 
 class FileState(msgspec.Struct, array_like=True):
@@ -274,6 +283,14 @@ class Notes:
             if before is not None:
                 self.records.drop([before])
 
+    def lock_owners(self) -> Iterator[tuple[Record, LockOwnerNote]]:
+        """Yield the lock owners of each handle."""
+        return ((record, _decode_lock_owner(record.body)) for record in self._found.pop(LOCK_OWNER, ()))
+
+    def note_lock_owner(self, handle: int, owner: LockOwnerNote) -> int:
+        """Record that an owner locks through a handle; return the place."""
+        return self.records.put(LOCK_OWNER, handle, 0, _encode(owner))
+
     def nodes(self) -> Iterator[tuple[Record, NodeNote]]:
         """Yield the nodes that the kernel refers to."""
         return ((record, _decode_node(record.body)) for record in self._latest(NODE))
@@ -364,4 +381,5 @@ def _whole(changes: Changes, record: Record) -> Changes:
 _decode_folder: Final = msgspec.msgpack.Decoder(FolderNote).decode
 _decode_node: Final = msgspec.msgpack.Decoder(NodeNote).decode
 _decode_handle: Final = msgspec.msgpack.Decoder(HandleNote).decode
+_decode_lock_owner: Final = msgspec.msgpack.Decoder(LockOwnerNote).decode
 _decode_state: Final = msgspec.msgpack.Decoder(FileState).decode

@@ -1,0 +1,114 @@
+"""Which lock owners have used which file handle, so that closing a file releases its locks.
+
+The kernel sends no unlock on close. A process's `fcntl` locks end at FLUSH, which names the process. `flock` locks and
+open file description (OFD) locks end at RELEASE, which does not name the owner of OFD locks. They look like any other
+`fcntl` lock, so an owner that is still registered for a handle at its RELEASE is taken to be the open file itself.
+
+RELEASE is asynchronous: `close` returns before the daemon has seen it. `await_release` covers that gap.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from dfs.mount.notes import LockOwnerNote, Notes
+
+RELEASE_GAP_MAX_S: Final = 0.25  # how long a RELEASE that the kernel has queued may take to reach its handler
+CLOSED_FOR_S: Final = 1.0  # how long after a FLUSH a RELEASE is expected
+
+
+class Owner(NamedTuple):
+    """An owner of one kind of locks on one file. `id` is a kernel address in disguise, so it is reused."""
+
+    inode: int
+    id: int
+    is_flock: bool
+
+
+@dataclass(slots=True)
+class _Handle:
+    owners: dict[Owner, int] = field(default_factory=dict)  # with the place of each one's record
+    flushed_s: float = -math.inf
+    is_releasing: bool = False
+
+
+class LockOwners:
+    """Thread-safe. The registrations survive a restart of the daemon."""
+
+    def __init__(self, notes: Notes) -> None:
+        self._notes = notes
+        self._changed = threading.Condition()
+        self._handles: dict[int, _Handle] = {}
+        self._by_owner: dict[Owner, set[int]] = {}
+        for record, note in notes.lock_owners():
+            self._register(record.key, Owner(note.inode, note.owner, note.is_flock), record.place)
+
+    def add(self, handle: int, owner: Owner) -> None:
+        """Register an owner that is about to lock through a handle. Wait while a closed file with the same owner ID is
+        being unlocked."""
+        with self._changed:
+            self._changed.wait_for(lambda: not any(known.is_releasing for known in self._handles_of(owner)))
+            self._register_new(handle, owner)
+
+    def _register_new(self, handle: int, owner: Owner) -> None:
+        if handle not in self._by_owner.get(owner, ()):
+            self._register(handle, owner, self._notes.note_lock_owner(handle, LockOwnerNote(*owner)))
+
+    def _register(self, handle: int, owner: Owner, place: int) -> None:
+        self._handles.setdefault(handle, _Handle()).owners[owner] = place
+        self._by_owner.setdefault(owner, set()).add(handle)
+
+    def _unregister(self, handle: int, owner: Owner) -> None:
+        self._notes.records.drop([self._handles[handle].owners.pop(owner)])
+        self._by_owner[owner].remove(handle)
+        if not self._by_owner[owner]:
+            del self._by_owner[owner]
+
+    def _handles_of(self, owner: Owner) -> list[_Handle]:
+        return [self._handles[handle] for handle in self._by_owner.get(owner, ())]
+
+    def flushed(self, handle: int, process: Owner) -> None:
+        """Record that a process has closed a descriptor, which ends its locks on that file through all handles."""
+        with self._changed:
+            if handle in self._handles:
+                self._handles[handle].flushed_s = time.monotonic()
+            for known in tuple(self._by_owner.get(process, ())):
+                self._unregister(known, process)
+
+    def begin_release(self, handle: int, unrecorded: list[Owner]) -> list[Owner]:
+        """Return the owners to unlock at the RELEASE of a handle; `end_release` must follow. `unrecorded`: further
+        candidates. An owner that another handle uses is left out: its ID belongs to a new open file."""
+        with self._changed:
+            for owner in unrecorded:
+                self._register_new(handle, owner)
+            if (known := self._handles.get(handle)) is None:
+                return []
+            known.is_releasing = True
+            return [owner for owner in known.owners if all(one.is_releasing for one in self._handles_of(owner))]
+
+    def end_release(self, handle: int) -> None:
+        """Forget a handle whose locks have been released."""
+        with self._changed:
+            if handle in self._handles:
+                for owner in tuple(self._handles[handle].owners):
+                    self._unregister(handle, owner)
+                del self._handles[handle]
+                self._changed.notify_all()
+
+    def await_release(self, owner: Owner) -> bool:
+        """If the file of an owner may just have been closed, wait for its RELEASE. Return whether the owner is gone."""
+        asked_s = time.monotonic()
+        with self._changed:
+            while handles := self._handles_of(owner):
+                left_s = asked_s + RELEASE_GAP_MAX_S - time.monotonic()
+                if any(handle.is_releasing for handle in handles):
+                    self._changed.wait()  # bounded by the timeouts of the commit and the unlock
+                elif left_s > 0 and all(handle.flushed_s > asked_s - CLOSED_FOR_S for handle in handles):
+                    self._changed.wait(left_s)
+                else:
+                    return False
+        return True
