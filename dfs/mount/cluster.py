@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Self, TypeVar
 
 from msgspec.structs import astuple, replace
 
-from dfs import errors
+from dfs import errors, paths
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.appender import Appender
 from dfs.client.attributes import told
@@ -177,13 +177,14 @@ class MountClient(DfsClient):
         """Make an empty file, or a symbolic link to `link`; raise `AlreadyExists`."""
         return self._change(lambda call: m.CreateFile(call, path, attributes, True, False, link), m.StatReply).status
 
-    def release(self, path: str, inode: int) -> bool:
-        """Delete a file for good; return False when another one has taken its name, which belongs into the trash."""
-        try:
-            self._change(lambda call: m.Delete(call, path, skip_trash=True, inode=inode), m.DeleteReply)
-        except errors.Conflict:
-            return False
-        return True
+    def unlink(self, path: str, inode: int = 0, *, skip_trash: bool = False) -> None:
+        """Delete a file; raise `Conflict` if `inode` is given and the file has another one."""
+        self._change(lambda call: m.Delete(call, path, skip_trash=skip_trash, inode=inode), m.DeleteReply)
+
+    def move(self, source: str, target: str, inode: int = 0, *, overwrite: bool) -> FileStatus:
+        """Rename a file or directory; raise `Conflict` if `inode` is given and the source has another one."""
+        source, target = paths.normalise(source), paths.normalise(target)
+        return self._change(lambda call: m.Rename(call, source, target, overwrite, inode), m.StatReply).status
 
     def apply(
         self,

@@ -88,6 +88,7 @@ class Names:
     def entry(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
         """Return the body that names an entry, to which the kernel refers once more; `asked_s`: of what status."""
         node = self._nodes.refer(parent, name, status, self._moved(parent, name, status))
+        node.verified_s = max(node.verified_s, asked_s)
         try:
             return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node))
         except BaseException:
@@ -134,11 +135,26 @@ class Names:
                 raise errors.Conflict(f"{path!r} is something else than before")
             if mark_of(status) < mark == node.mark:
                 node.mark = mark_of(status)  # a snapshot was restored
+            node.verified_s = asked_s
             self._nodes.hear(node, status, asked_s)
             return status
 
+    def directory(self, number: int) -> Node:
+        """Return the directory in which a request resolves a name. Calls go by path, so raise `Conflict` if another
+        client has moved the directory: its path may lead into a different tree."""
+        node = self._nodes[number]
+        if node.may_have_moved:
+            self.status(node)
+        return node
+
+    def _verify(self, *directories: Node) -> None:
+        """Raise `Conflict` unless the paths of these directories still lead to them."""
+        for directory in dict.fromkeys(directories):
+            if directory is not self._nodes.root:
+                self.status(directory)
+
     def _lookup(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, name = self._nodes[header.node], body[0]
+        parent, name = self.directory(header.node), body[0]
         while True:
             known = self._nodes.child(parent, name)
             status, asked_s = self.find(parent, name)
@@ -230,6 +246,8 @@ class Names:
     def node(self, header: k.Header) -> Node:
         """Return the node that a request is about, whose group and access control lists are known."""
         node = self._nodes[header.node]
+        if node.kind is Kind.DIRECTORY:
+            self.directory(node.id)
         if not node.is_told:
             self.told(node)
         return node
@@ -268,32 +286,36 @@ class Names:
         """Return the body that names what was made here since `asked_s`, and its node."""
         self._nodes.note(parent, name, status)
         node = self._nodes.refer(parent, name, status)
+        node.verified_s = asked_s
         node.bare_s = 0.0 if status.xattrs else asked_s
         self._nodes.hear(node, status, asked_s)
         return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node)), node
 
     def _unlink(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, name = self._nodes[header.node], body[0]
+        parent, name = self.directory(header.node), body[0]
         path = paths.join(parent.path(), name)
         child = self._nodes.child(parent, name)
         content = child.content if child is not None else None
         # Young files, as object files and locks, would fill the trash; but it keeps the bytes of open ones.
         is_young = content is None and child is not None and child.is_young
         with content.being_deleted() if content is not None else contextlib.nullcontext():
-            if not is_young or child is None or not self._client.release(path, child.inode):
-                self._client.delete(path)
+            try:
+                self._client.unlink(path, 0 if child is None else child.inode, skip_trash=is_young)
+            except errors.Conflict:  # another file has the name; it is the right one only in the same directory
+                self._verify(parent)
+                self._client.unlink(path)
         self._nodes.remove(parent, name, 0)
         return ()
 
     def _remove_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, name = self._nodes[header.node], body[0]
+        parent, name = self.directory(header.node), body[0]
         self._client.remove_directory(paths.join(parent.path(), name))
         self._nodes.remove(parent, name, 0)
         return ()
 
     def _rename(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, name = self._nodes[header.node], body[0]
-        new_parent, new_name, flags = self._nodes[body[1]], body[2], body[3]
+        parent, name = self.directory(header.node), body[0]
+        new_parent, new_name, flags = self.directory(body[1]), body[2], body[3]
         if flags & ~NO_REPLACE:
             raise refusal(errno.EINVAL)
         check_length(new_name)
@@ -311,7 +333,16 @@ class Names:
                 if node.content is not None:
                     stack.enter_context(node.content.being_deleted() if node is replaced else node.content.resting())
             asked_s = time.monotonic()
-            status = self._client.rename(source, target, overwrite=not flags & NO_REPLACE)
+            overwrite = not flags & NO_REPLACE
+            try:
+                status = self._client.move(source, target, 0 if moved is None else moved.inode, overwrite=overwrite)
+            except errors.Conflict:  # as in `_unlink`
+                self._verify(parent, new_parent)
+                status = self._client.move(source, target, overwrite=overwrite)
+            except errors.AlreadyExists:
+                if overwrite:  # the kernel has checked that both are directories
+                    raise refusal(errno.ENOTEMPTY) from None
+                raise
             self._nodes.move(parent, name, new_parent, new_name, status)
             if moved is not None:
                 self._nodes.hear(moved, status, asked_s, is_change=True)

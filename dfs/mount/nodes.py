@@ -96,6 +96,7 @@ class Node:
         "listing",
         "made_s",
         "mark",
+        "moved_s",
         "name",
         "noted_at",
         "parent",
@@ -105,6 +106,7 @@ class Node:
         "seen",
         "told_mark",
         "touched_s",
+        "verified_s",
     )
 
     def __init__(self, number: int, parent: Node | None, name: str, status: FileStatus) -> None:
@@ -133,6 +135,8 @@ class Node:
         self.changes = 0  # of its entries, made here: what was asked for before one is not current
         self.changed_s = 0.0  # when the last change of its own status was done, likewise
         self.foreign_s = 0.0  # when others changed it, or one of its entries, as far as was heard
+        self.moved_s = 0.0  # when another client may last have renamed or replaced it
+        self.verified_s = 0.0  # when its path was last known to lead to it
         self.absent = {} if status.kind is Kind.DIRECTORY else NO_NAMES  # that the kernel keeps as such: where noted
         self.listed_s = 0.0  # when the kernel began to keep its names
         self.bare_s = 0.0  # when it was known to have no extended attributes
@@ -175,6 +179,14 @@ class Node:
             inodes.append(node.inode)
             node = node.parent
         return self.path(), tuple(inodes)
+
+    @property
+    def may_have_moved(self) -> bool:
+        """Whether this node or a directory above it may have been renamed or replaced since its path was verified."""
+        node: Node | None = self
+        while node is not None and node.moved_s <= self.verified_s:
+            node = node.parent
+        return node is not None and self.id != ROOT
 
     def is_below(self, directory: Node) -> bool:
         node = self.parent
@@ -419,6 +431,7 @@ class Nodes:
             if node.parent is not None:
                 node.parent.changes += 1
                 node.parent.listing = None
+                node.parent.moved_s = time.monotonic()
 
     def listing(self, directory: Node) -> Listing | None:
         """Return the entries of a directory that are known, if that is not long ago."""
@@ -445,6 +458,7 @@ class Nodes:
         """Note since when all changes are heard of (`inf`: they are not); return the nodes that may have others."""
         with self._lock:
             self._followed_s = since_s
+            self.root.moved_s = time.monotonic()  # renames may have been missed
             return list(self._nodes.values())
 
     def keeps_absent(self, directory: Node, name: str, asked_s: float) -> bool:
@@ -492,7 +506,7 @@ class Nodes:
                     self._known.pop(one.id, None)
             self._outdate(node)
             if child is not None:
-                child.is_told = False
+                child.is_told, child.moved_s = False, now_s
             is_kept = child is not None or name in node.absent
             self._exists(node, name)
             return node, name if is_kept else "", child

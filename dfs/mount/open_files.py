@@ -630,6 +630,8 @@ class OpenFiles:
             or not 0 < size <= min(length, k.COPY_SIZE_MAX)
             or target_offset != target.content.size
             or source.node is target.node
+            or source.content.is_deleted  # its path may lead to another file
+            or target.content.is_deleted
         ):
             raise refusal(errno.EOPNOTSUPP)
         self.drop_privileges(header, target.node, unless_capable=True)
@@ -639,10 +641,16 @@ class OpenFiles:
             if error.may_have_happened:  # or may still happen, behind what the kernel would write
                 raise
             raise refusal(errno.EOPNOTSUPP) from None  # as for a file in a snapshot; the kernel copies the bytes
-        if status.size != target_offset + size and mark_of(self._names.status(source.node)) == mark:
-            # Others have moved the end of the target, maybe by a copy of their own: this one is not where it belongs.
+        try:  # Concat takes paths and no conditions, so check afterwards that it joined the right files
+            is_same_source = mark_of(self._names.status(source.node)) == mark
+            is_wrong, size_before = is_same_source and status.size != target_offset + size, status.size - size
+        except errors.Conflict:
+            is_wrong, size_before = True, target_offset
+        if status.inode != target.node.inode:
+            is_wrong, size_before = True, max(0, status.size - size)
+        if is_wrong:  # another client has replaced one of the files, or moved the end of the target
             with contextlib.suppress(errors.Conflict):
-                self._client.cut(target.node.path(), status, status.size - size)
+                self._client.cut(status.path, status, min(size_before, status.size))
             raise refusal(errno.EOPNOTSUPP)
         self._nodes.change(target.node, status, asked_s)
         if status.size <= target_offset:
@@ -667,7 +675,7 @@ class OpenFiles:
     # --- directories ----------------------------------------------------------------------------------------
 
     def _open_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
-        number, node, now_s = next(self._numbers), self._nodes[header.node], time.monotonic()
+        number, node, now_s = next(self._numbers), self._names.directory(header.node), time.monotonic()
         noting = self._noting(number, header.unique)
         self._directories[number] = _OpenDirectory(self._client, self._nodes, node, noting)
         if not self._nodes.is_followed(now_s):

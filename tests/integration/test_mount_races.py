@@ -771,8 +771,8 @@ def test_a_log_is_read_on_though_its_name_went_to_something_else_and_the_masters
         there.client.delete("/log", recursive=True)
 
 
-def test_directories_that_hold_files_are_listed_with_their_attributes(here: Machine, there: Machine) -> None:
-    there.client.put(b"content", "/filled/file", parents=True)
+def test_directories_that_hold_files_are_listed_with_their_attributes(here: Machine) -> None:
+    here.client.put(b"content", "/filled/file", parents=True)  # a remote change would race with the listing
     here.folder._nodes.follow(0.0)
     directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")
     assert dict(names(here.ask(k.ReadDirectory(directory, 0, 1 << 20, True))))["filled"] != 0

@@ -352,7 +352,7 @@ def test_a_file_that_could_not_be_deleted_is_whole_after_the_death_of_a_server(
 
     with monkeypatch.context() as patch:
         patch.setattr(first.folder._files._background, "submit", lambda *_: None)  # no thread is free
-        patch.setattr(first.client, "delete", fail)
+        patch.setattr(first.client, "unlink", fail)
         first.write(handle, b"x" * 256 * 1024, 3)
         with pytest.raises(errors.NoQuorum):
             first.ask(k.Unlink("f"))
