@@ -50,7 +50,7 @@ def test_the_clock_of_a_lonely_master_set_ahead_costs_a_client_one_put_at_most(
             client.put(io.BytesIO(b"data"), f"/before{number}")
         clock.ahead_s = 2 * cluster.config.orphan_grace_s
         client.make_directory("/the-masters-hear-of-it")
-        with pytest.raises(Conflict, match="longer ago"):
+        with pytest.raises(Conflict, match="was not committed within"):
             client.put(io.BytesIO(b"data"), "/old")
         for number in range(20):
             client.put(io.BytesIO(b"data"), f"/after{number}")

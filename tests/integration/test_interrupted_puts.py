@@ -100,6 +100,6 @@ def test_a_put_that_was_given_up_meanwhile_is_stored_again_or_fails_whole(
         for handle in server.store.handles():
             server.store.delete(handle)
     gone.clear()
-    with pytest.raises(Conflict, match="store the bytes again"):
+    with pytest.raises(Conflict, match="write the data again"):
         client.put(io.BytesIO(DATA), "/stream", progress=sleep)
     assert not client.exists("/stream")

@@ -205,7 +205,7 @@ def test_a_snapshot_is_read_with_every_reading_call_and_never_changes(client: Df
     assert client.checksum(f"{inside}/a/f").size == len(data)
     client.copy(f"{inside}/a", "/snap/again", recursive=True)
     assert fetched(client, "/snap/again/f") == data
-    with pytest.raises(ReadOnly, match="never changes"):
+    with pytest.raises(ReadOnly, match="is read-only"):
         put(client, f"{inside}/a/f", b"x")
     with pytest.raises(HasSnapshots, match="dfs snapshot rm"):
         client.delete("/snap", recursive=True)
@@ -305,11 +305,11 @@ def test_a_quota_stops_a_put_and_says_what_to_do(client: DfsClient) -> None:
     put(client, "/quota/a", b"12345")
     quota = client.quotas.set("/quota", names=2, stored_size=30)
     assert (quota.names_used, quota.stored_size_used) == (1, 15)
-    with pytest.raises(QuotaExceeded, match="dfs quota set --bytes SIZE '/quota'") as caught:
+    with pytest.raises(QuotaExceeded, match="dfs quota set --bytes SIZE /quota") as caught:
         put(client, "/quota/b", b"123456")
     assert caught.value.details == {"directory": "/quota"}
     put(client, "/quota/b", b"12345")
-    with pytest.raises(QuotaExceeded, match="2 files and directories; 2 are there, 1 more are wanted"):
+    with pytest.raises(QuotaExceeded, match="2 files and directories; 2 are used, 1 more are needed"):
         client.make_directory("/quota/c")
     assert [item.path for item in client.quotas.effective("/quota/a")] == ["/quota"]
     client.quotas.clear("/quota", stored_size=False)
