@@ -7,7 +7,10 @@ that names end up where its users expect them, and then done at once.
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
+import stat
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +23,7 @@ from fsspec.compression import compr
 from fsspec.core import get_compression, has_magic
 from fsspec.implementations.local import make_path_posix
 from fsspec.spec import AbstractFileSystem
-from fsspec.utils import isfilelike, stringify_path
+from fsspec.utils import isfilelike, stringify_path, tokenize
 
 from dfs import paths
 from dfs.client import DfsClient, FileStatus, Kind
@@ -28,13 +31,19 @@ from dfs.client.links import is_link_to
 from dfs.client.local_files import copy_all
 from dfs.client.packs import PackEvents, PackItem
 from dfs.client.writer import TextWriter
-from dfs.errors import DfsError, InvalidArgument, LinkLoop, NotADirectory, NotFound
+from dfs.errors import DfsError, InvalidArgument, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.fsspec.clients import ClusterOptions, shared_client
 from dfs.fsspec.files import CachedFile, ReadFile, Together, WrittenFile
+from dfs.fsspec.planning import plan_copy, plan_get, plan_put
+from dfs.fsspec.urls import SCHEME, has_directory_suffix, to_path, warn_about_unknown_options
 from dfs.net.messages import PACKED_FILES_MAX
 
-SCHEME: Final = "dfs"
 FILES_AT_ONCE: Final = 8  # from which ranges are read
+# Errors that mean that a path does not resolve to anything.
+UNRESOLVED: Final = (NotFound, NotADirectory, LinkLoop, InvalidName)
+# Modules that pass keys or file names to `rm`, never patterns.
+LITERAL_CALLERS: Final = frozenset({"fsspec.mapping", "pyarrow.fs"})
+CHECKSUM_KEYS: Final = ("name", "size", "type", "mtime", "inode", "version", "replication")
 
 
 class DfsFileSystem(AbstractFileSystem):
@@ -63,6 +72,7 @@ class DfsFileSystem(AbstractFileSystem):
         **storage_options: Any,
     ) -> None:
         super().__init__(**storage_options)
+        warn_about_unknown_options(storage_options)
         given = masters.replace(",", " ").split() if isinstance(masters, str) else masters
         self._options = ClusterOptions(config, tuple(given), cluster, secret_file, timeout_s, replication)
         self.trash = trash
@@ -82,82 +92,178 @@ class DfsFileSystem(AbstractFileSystem):
         """Return the path of a URL; `dfs://a/b` is the same as `dfs:///a/b`, since there is no host."""
         if isinstance(path, list):
             return [cls._strip_protocol(item) for item in path]
-        text = stringify_path(path)
-        for mark in (f"{SCHEME}://", f"{SCHEME}::"):
-            text = text.removeprefix(mark)
-        return "/" + text.strip("/")
+        return to_path(stringify_path(path))
 
     # --- looking ----------------------------------------------------------------------------------------------
 
     def describe(self, status: FileStatus, path: str | None = None) -> dict[str, Any]:
-        """Return a status as fsspec has it."""
+        """Convert a status to an fsspec info dictionary."""
         is_file = status.kind is Kind.FILE
+        is_special = stat.S_IFMT(status.mode) not in (0, stat.S_IFREG)
         return {
             "name": status.path if path is None else path,
             "size": status.size if is_file else 0,
-            "type": "file" if is_file else "directory",
+            "type": ("other" if is_special else "file") if is_file else "directory",
             "mtime": status.mtime_ms / 1000,
             "inode": status.inode,
             "version": status.version,
             "replication": status.replication,
+            "islink": False,
         }
 
+    def _describe_entry(self, status: FileStatus, path: str) -> dict[str, Any]:
+        """Describe a directory entry.
+
+        A symbolic link to a file is described as that file. Any other link has the type "other", so that `walk` and
+        `find` do not follow it.
+        """
+        if not status.link:
+            return self.describe(status, path)
+        target = self._status(path)
+        if target is not None and target.kind is Kind.FILE:
+            return self.describe(target, path) | _link_fields(status)
+        return self.describe(status, path) | _link_fields(status) | {"size": 0}
+
     def info(self, path: str, **_: Any) -> dict[str, Any]:
+        path = self._strip_protocol(path)
+        status = self.client.lstat(path)
+        if status.kind is Kind.DIRECTORY:
+            return self.describe(status)
+        # `stat` follows links and also counts records that were just appended.
+        return self.describe(self.client.stat(path)) | _link_fields(status)
+
+    def _target_info(self, path: str) -> dict[str, Any]:
+        """Return `info` without the fields that describe a link, which saves a request."""
         return self.describe(self.client.stat(self._strip_protocol(path)))
 
+    def size(self, path: str) -> int:
+        return cast(int, self._target_info(path)["size"])
+
+    def checksum(self, path: str) -> int:
+        """Return a number that changes when the file does. It depends on fixed fields, so callers can store it."""
+        info = self._target_info(path)
+        return int(tokenize({key: info[key] for key in CHECKSUM_KEYS}), 16)
+
     def exists(self, path: str, **_: Any) -> bool:
-        return self.client.exists(self._strip_protocol(path))
+        return self._status(path) is not None
+
+    def lexists(self, path: str, **_: Any) -> bool:
+        return self._status(path, follow_symlinks=False) is not None
 
     def isdir(self, path: str) -> bool:
-        return self._kind(path) is Kind.DIRECTORY
+        status = self._status(path)
+        return status is not None and status.kind is Kind.DIRECTORY
 
     def isfile(self, path: str) -> bool:
-        return self._kind(path) is Kind.FILE
+        status = self._status(path)
+        return status is not None and self.describe(status)["type"] == "file"
 
-    def _kind(self, path: str) -> Kind | None:
+    def islink(self, path: str) -> bool:
+        status = self._status(path, follow_symlinks=False)
+        return status is not None and bool(status.link)
+
+    def _status(self, path: str, *, follow_symlinks: bool = True) -> FileStatus | None:
         try:
-            return self.client.stat(self._strip_protocol(path)).kind
-        except (NotFound, NotADirectory, LinkLoop):
+            return (self.client.stat if follow_symlinks else self.client.lstat)(self._strip_protocol(path))
+        except UNRESOLVED:
             return None
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         path = self._strip_protocol(path)
         try:
-            found = [self.describe(entry, paths.join(path, entry.path)) for entry in self.client.list(path)]
+            entries = {paths.join(path, entry.path): entry for entry in self.client.list(path)}
         except NotADirectory:
-            found = [self.info(path)]
-        return found if detail else [entry["name"] for entry in found]
+            info = self.info(path)
+            return [info if detail else path]
+        return [self._describe_entry(entry, name) for name, entry in entries.items()] if detail else list(entries)
 
     def find(
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **options: Any
     ) -> Any:
-        if maxdepth is not None:
+        if maxdepth is not None or "on_error" in options:
             return super().find(path, maxdepth=maxdepth, withdirs=withdirs, detail=detail, **options)
         path = self._strip_protocol(path)
-        found = {}
-        with contextlib.suppress(NotFound, NotADirectory):
-            if withdirs:
-                found[path] = self.info(path)
-            for full, status in self.client.walk(path):
-                if withdirs or status.kind is Kind.FILE:
-                    found[full] = self.describe(status)
-        return dict(sorted(found.items())) if detail else sorted(found)
+        found: dict[str, FileStatus] = {}
+        with contextlib.suppress(*UNRESOLVED):
+            found.update(item for item in self.client.walk(path) if withdirs or item[1].kind is Kind.FILE)
+        root = {}
+        if withdirs or path in found:
+            with contextlib.suppress(*UNRESOLVED):
+                root[path] = self.info(path)
+        names = sorted({*found, *root})
+        return {name: root.get(name) or self._describe_entry(found[name], name) for name in names} if detail else names
+
+    def glob(self, path: Any, maxdepth: int | None = None, **options: Any) -> Any:
+        return super().glob(stringify_path(path), maxdepth=maxdepth, **options)
+
+    def _pattern(self, path: str) -> str | None:
+        """Return the glob pattern that a normalized path stands for, or None if the path is a literal name.
+
+        A leading part of the path that exists under exactly that name is literal, whatever characters it contains.
+        """
+        if not has_magic(path):
+            return None
+        parts = path.split("/")
+        for index, part in enumerate(parts):
+            if has_magic(part) and not self.lexists("/".join(parts[: index + 1])):
+                return "/".join([*map(glob.escape, parts[:index]), *parts[index:]])
+        return None
+
+    def expand_path(
+        self,
+        path: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        assume_literal: bool = False,
+        **_: Any,
+    ) -> list[str]:
+        """Expand patterns and, with `recursive`, directories. An existing name takes precedence over a pattern."""
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        found: set[str] = set()
+        names = self._normalize_all(path)
+        for name in names:
+            pattern = None if assume_literal else self._pattern(name)
+            if pattern is None:
+                found.update(self.find(name, maxdepth, withdirs=True) if recursive else [name])
+                continue
+            matches = self.glob(pattern, maxdepth)
+            found.update(matches)
+            if recursive and maxdepth != 1:
+                if not matches:
+                    raise NotFound(f"no file or directory matches {name!r}").about(name)
+                for match in matches:  # the pattern itself accounts for one level
+                    found.update(self.find(match, maxdepth and maxdepth - 1, withdirs=True))
+        if not found:
+            raise NotFound(f"no file or directory matches {path!r}").about(*names[:1])
+        return sorted(found)
+
+    def _normalize_all(self, path: Any) -> list[str]:
+        return [self._strip_protocol(one) for one in ([path] if isinstance(path, str | os.PathLike) else path)]
+
+    def created(self, path: str) -> datetime:
+        """Return the time of the last status change (ctime), as `LocalFileSystem` does on Linux."""
+        return datetime.fromtimestamp(self.client.stat(self._strip_protocol(path)).ctime_us / 1_000_000, UTC)
 
     def modified(self, path: str) -> datetime:
-        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+        return datetime.fromtimestamp(self._target_info(path)["mtime"], UTC)
 
     def ukey(self, path: str) -> str:
         """Return what is another one as soon as the content is."""
-        info = self.info(path)
+        info = self._target_info(path)
         return f"{info['inode']}-{info['version']}-{info['size']}"  # records come without a new version
 
     # --- names --------------------------------------------------------------------------------------------------
 
     def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
         path = self._strip_protocol(path)
-        if create_parents:
+        try:
+            self.client.make_directory(path)
+        except NotFound:
+            if not create_parents:
+                raise
             self.client.make_directory(paths.parent(path), parents=True)
-        self.client.make_directory(path)
+            self.client.make_directory(path)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
         if exist_ok:
@@ -173,17 +279,31 @@ class DfsFileSystem(AbstractFileSystem):
         if maxdepth is not None:
             raise InvalidArgument("a directory is deleted as a whole, not to a depth; give no `maxdepth`")
         skips_trash = not (self.trash if trash is None else trash)
-        for item in self._named(path):
-            self.client.delete(item, recursive=recursive, skip_trash=skips_trash)
+        names = self._normalize_all(path)
+        caller = sys._getframe().f_back
+        if caller is None or caller.f_globals.get("__name__") not in LITERAL_CALLERS:
+            names = [match for name in names for match in self._matches_to_remove(name)]
+        for name in dict.fromkeys(names):
+            self.client.delete(name, recursive=recursive, skip_trash=skips_trash)
 
-    def _named(self, path: Any) -> list[str]:
-        """Return what one path or several stand for: a file of that very name before what matches it as a pattern."""
-        given = [self._strip_protocol(one) for one in (path if isinstance(path, list | tuple | set) else [path])]
-        return [
-            found
-            for one in given
-            for found in (self.expand_path(one) if has_magic(one) and not self.exists(one) else [one])
-        ]
+    def _matches_to_remove(self, path: str) -> list[str]:
+        """Return `_matches`, except that brackets alone never select a directory.
+
+        Libraries such as zarr remove a directory before they create it, and names such as `depth[m]` are common.
+        """
+        matches = self._matches(path)
+        if matches != [path] and not {"*", "?"} & set(path) and any(map(self.isdir, matches)):
+            raise NotFound(
+                f"{path!r} does not exist; to remove the directories that match it as a pattern, "
+                "pass the result of `glob` to `rm`"
+            ).about(path)
+        return matches
+
+    def _matches(self, path: str) -> list[str]:
+        """Expand a path, and omit matches inside a matched directory: they are moved or removed with it."""
+        matches = self.expand_path(path)
+        matched = set(matches)
+        return [match for match in matches if matched.isdisjoint(_parents_of([match]) - {match})]
 
     def rm_file(self, path: str) -> None:
         """Delete the file of this very name, whatever it is as a pattern."""
@@ -194,13 +314,17 @@ class DfsFileSystem(AbstractFileSystem):
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
         """Rename files and whole directories: no byte moves. Into `path2` when that is a directory."""
         del recursive, maxdepth  # a directory moves with all that is in it
-        if isinstance(path1, list) and isinstance(path2, list):
-            pairs = list(zip(path1, path2, strict=True))
+        names = self._normalize_all(path1)
+        if isinstance(path2, list | tuple):
+            pairs = list(zip(names, self._normalize_all(path2), strict=True))
         else:
-            sources, target = self._named(path1), self._strip_protocol(path2)
-            is_into = sources != [self._strip_protocol(path1)] or path2.endswith("/") or self.isdir(path2)
+            target, is_single = self._strip_protocol(path2), isinstance(path1, str | os.PathLike)
+            if is_single and names == [target]:
+                self.client.lstat(target)  # a missing source is still an error
+                return
+            sources = list(dict.fromkeys(match for name in names for match in self._matches(name)))
+            is_into = not is_single or sources != names or has_directory_suffix(os.fspath(path2)) or self.isdir(target)
             pairs = [(source, paths.join(target, paths.basename(source)) if is_into else target) for source in sources]
-        pairs = [(self._strip_protocol(source), self._strip_protocol(target)) for source, target in pairs]
         if len({target for _, target in pairs}) < len(pairs):
             raise InvalidArgument("several of these would get the same name, and only the last one stay; nothing moved")
         for source, target in pairs:
@@ -216,19 +340,36 @@ class DfsFileSystem(AbstractFileSystem):
         recursive: bool = False,
         maxdepth: int | None = None,
         on_error: str | None = None,
-        **options: Any,
+        **_: Any,
     ) -> None:
-        """Copy without moving a byte: a directory to a new place by one call."""
-        is_plain = isinstance(path1, str) and isinstance(path2, str) and not has_magic(path1)
-        if recursive and maxdepth is None and is_plain and not {path1[-1:], path2[-1:]} & {"/"}:
-            source, target = self._strip_protocol(path1), self._strip_protocol(path2)
-            if self.isdir(target):
-                target = paths.join(target, paths.basename(source))
-            if self.isdir(source) and not self.exists(target):
-                self._make_parent(target)
-                self.client.copy(source, target, recursive=True)
-                return
-        super().copy(path1, path2, recursive, maxdepth, on_error, **options)
+        """Copy files and directories. The copies share the chunks of the originals, so no data is transferred."""
+        if recursive and maxdepth is None and self._copy_directory(path1, path2):
+            return
+        for source, target in plan_copy(self, path1, path2, recursive=recursive, maxdepth=maxdepth):
+            try:
+                self.cp_file(source, target)
+            except OSError as error:
+                is_strict = on_error == "raise" or (on_error is None and not recursive)
+                if is_strict or (not isinstance(error, FileNotFoundError) and self.exists(source)):
+                    raise
+
+    def _copy_directory(self, path1: Any, path2: Any) -> bool:
+        """Fast path: copy a directory to a new name with one atomic request. Return False if that does not apply."""
+        if not all(isinstance(path, str) and not has_directory_suffix(path) for path in (path1, path2)):
+            return False
+        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        if self.isdir(target):
+            target = paths.join(target, paths.basename(source))
+        if not self.isdir(source) or self.lexists(target):
+            return False
+        try:
+            self.client.copy(source, target, recursive=True)
+        except InvalidArgument:  # the target is inside the source
+            return False
+        except NotFound:
+            self.client.make_directory(paths.parent(target), parents=True)
+            self.client.copy(source, target, recursive=True)
+        return True
 
     def cp_file(self, path1: str, path2: str, **_: Any) -> None:
         """Copy without moving a byte."""
@@ -295,18 +436,31 @@ class DfsFileSystem(AbstractFileSystem):
 
     # --- whole files, many at once ----------------------------------------------------------------------------------
 
-    def cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
+    def cat_file(self, path: Any, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
         with self.client.open(self._strip_protocol(path)) as file:
             first, last, _step = slice(start, end).indices(file.size)
             return file.read_at(first, max(0, last - first))
 
-    def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **_: Any) -> Any:
-        """Return the content of a file, or a dict with those of several; small ones are read together."""
-        named = self.expand_path(path, recursive=recursive)
-        if isinstance(path, str) and named == [self._strip_protocol(path)]:
-            return self.cat_file(path)
+    def cat(
+        self,
+        path: Any,
+        recursive: bool = False,
+        on_error: str = "raise",
+        start: int | None = None,
+        end: int | None = None,
+        **options: Any,
+    ) -> Any:
+        """Return the content of a file, or a dictionary of contents by path. Small files are read in batches."""
+        named = self.expand_path(path, recursive=recursive, **options)
+        if isinstance(path, str | os.PathLike) and named == [self._strip_protocol(path)]:
+            return self.cat_file(path, start, end)
+        contents: Iterable[tuple[str, bytes | DfsError]]
+        if start is None and end is None:
+            contents = self.client.read_many(named)
+        else:
+            contents = zip(named, self.cat_ranges(named, start, end), strict=True)
         found: dict[str, bytes | DfsError] = {}
-        for name, content in self.client.read_many(named):
+        for name, content in contents:
             if isinstance(content, DfsError) and on_error != "return":
                 if on_error == "raise":
                     raise content
@@ -358,12 +512,12 @@ class DfsFileSystem(AbstractFileSystem):
             for name, content in path.items():
                 self.pipe_file(name, content, **options)
             return
-        files = {self._strip_protocol(name): content for name, content in path.items()}
+        files = {self._strip_protocol(name): _content(content) for name, content in path.items()}
         overwrite = options.get("mode") != "create"
         self.client.put_many(files, overwrite=overwrite, parents=self.auto_mkdir)
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **_: Any) -> None:
-        overwrite = mode != "create"
+        overwrite, value = mode != "create", _content(value)
         if self._intrans:  # there at its end, or never
             with self.open(path, "wb" if overwrite else "xb") as file:
                 file.write(value)
@@ -377,7 +531,7 @@ class DfsFileSystem(AbstractFileSystem):
         target = lpath if outfile is None else outfile
         status = self.client.stat(rpath)
         if not isfilelike(target):
-            target = Path(target)
+            target = Path(make_path_posix(target))
             folder = target if status.kind is Kind.DIRECTORY else target.parent
             folder.mkdir(parents=True, exist_ok=True)
             if folder is target:
@@ -392,7 +546,7 @@ class DfsFileSystem(AbstractFileSystem):
     def put_file(
         self, lpath: Any, rpath: str, callback: Callback = DEFAULT_CALLBACK, mode: str = "overwrite", **_: Any
     ) -> None:
-        source, target = Path(lpath), self._strip_protocol(rpath)
+        source, target = Path(make_path_posix(lpath)), self._strip_protocol(rpath)
         if source.is_dir():
             self.client.make_directory(target, parents=True)
             return
@@ -415,19 +569,18 @@ class DfsFileSystem(AbstractFileSystem):
         **_: Any,
     ) -> None:
         """Store local files and trees; small files go by the hundred."""
-        pairs = self._pairs_of_tree(lpath, rpath) if recursive and maxdepth is None else None
-        if pairs is None:
-            plan = _Plan(self)
-            AbstractFileSystem.put(plan, lpath, rpath, recursive=recursive, maxdepth=maxdepth)
-            pairs = plan.pairs
+        pairs = plan_put(self, lpath, rpath, recursive=recursive, maxdepth=maxdepth)
         callback.set_size(len(pairs))
         items, lock = [], threading.Lock()
         parents = _parents_of(remote for _, remote in pairs)
-        for local, remote in pairs:
-            if remote not in parents or not Path(local).is_dir():
+        last = {remote: index for index, (_, remote) in enumerate(pairs)}
+        for index, (local, remote) in enumerate(pairs):
+            if last[remote] != index:  # batches are not ordered, and a later source must overwrite this one
+                self.put_file(local, remote, mode=mode)
+            elif remote not in parents or not Path(local).is_dir():
                 items.append(PackItem(cast(Path, local), remote))  # a Path for each costs a third of reading the file
                 continue
-            if not self.auto_mkdir:  # else it is made with what is in it
+            elif not self.auto_mkdir:  # else it is made with what is in it
                 self.client.make_directory(remote, parents=True)
             callback.relative_update(1)
 
@@ -450,22 +603,6 @@ class DfsFileSystem(AbstractFileSystem):
         events = PackEvents(stored, failed, store_alone)
         self.client.put_many(items, events, overwrite=mode != "create", parents=self.auto_mkdir)
 
-    def _pairs_of_tree(self, lpath: Any, rpath: Any) -> list[tuple[str, str]] | None:
-        """Return what fsspec's rules give for one local directory, in a small part of the time; None: it is none."""
-        if not isinstance(lpath, str) or not isinstance(rpath, str) or has_magic(lpath):
-            return None
-        source = make_path_posix(lpath)
-        root = source.rstrip("/")
-        if not root or not Path(root).is_dir():
-            return None
-        target = self._strip_protocol(rpath)
-        if not source.endswith("/") and (rpath.endswith("/") or self.isdir(target)):
-            target = paths.join(target, paths.basename(root))
-        prefix, skip = target.rstrip("/"), len(root)
-        walk = os.walk(root, onerror=_refused)
-        found = [f"{folder}/{name}" for folder, folders, files in walk for name in (*folders, *files)]
-        return [(root, target), *((local, prefix + local[skip:]) for local in sorted(found))]
-
     def get(
         self,
         rpath: Any,
@@ -476,34 +613,38 @@ class DfsFileSystem(AbstractFileSystem):
         **_: Any,
     ) -> None:
         """Fetch files and trees; small files come by the hundred."""
-        plan = _Plan(self)
-        AbstractFileSystem.get(plan, rpath, lpath, recursive=recursive, maxdepth=maxdepth)
-        callback.set_size(len(plan.pairs))
-        if len(plan.pairs) == 1:
-            ((remote, local),) = plan.pairs
-            with callback.branched(remote, local) as child:
-                self.get_file(remote, local, callback=child)
-            callback.relative_update(1)
+        pairs = plan_get(self, rpath, lpath, recursive=recursive, maxdepth=maxdepth)
+        callback.set_size(len(pairs))
+        if not 1 < len(pairs) == len(dict(pairs)) == len({local for _, local in pairs}):
+            # A batch is not ordered and takes each source once, so it cannot handle repeated sources or targets.
+            for remote, local in pairs:
+                with callback.branched(remote, local) as child:
+                    self.get_file(remote, local, callback=child)
+                callback.relative_update(1)
             return
-        for folder in {Path(local).parent for _, local in plan.pairs}:
-            folder.mkdir(parents=True, exist_ok=True)
+        for directory in {Path(local).parent for _, local in pairs}:
+            directory.mkdir(parents=True, exist_ok=True)
         lock = threading.Lock()
 
         def fetched(_path: str, _local: Path) -> None:
             with lock:
                 callback.relative_update(1)
 
-        targets = {self._strip_protocol(remote): local for remote, local in plan.pairs}
-        self.client.get_files(targets, fetched)
-        for remote, local in plan.pairs:
-            if targets[self._strip_protocol(remote)] != local:  # one file that is wanted twice
-                self.get_file(remote, local)
-                fetched(remote, Path(local))
+        self.client.get_files(dict(pairs), fetched)
 
 
-def _refused(error: OSError) -> None:
-    """Let a directory that cannot be read end a walk, which would leave it out without a word."""
-    raise error
+def _link_fields(status: FileStatus) -> dict[str, Any]:
+    return {"islink": True, "destination": paths.decode_name(status.link)} if status.link else {}
+
+
+def _content(value: Any) -> Any:
+    """Prepare a value of `pipe` for the client, which would take a string as the name of a local file."""
+    if isinstance(value, str):
+        raise TypeError("a bytes-like object is required, not 'str'; encode the text, or use `write_text`")
+    if not isinstance(value, bytes | bytearray):
+        with contextlib.suppress(TypeError):  # not a buffer: the client accepts or rejects it
+            return memoryview(value).tobytes()
+    return value
 
 
 def _parents_of(names: Iterable[str]) -> set[str]:
@@ -514,18 +655,3 @@ def _parents_of(names: Iterable[str]) -> set[str]:
         found |= folders
         folders = {paths.parent(folder) for folder in folders} - found
     return found
-
-
-class _Plan:
-    """Stands where fsspec expects a file system, and only notes which file it wants to have where."""
-
-    def __init__(self, fs: DfsFileSystem) -> None:
-        self.pairs: list[tuple[str, str]] = []
-        self.isdir = fs.isdir
-        self.expand_path = fs.expand_path
-        self._strip_protocol = fs._strip_protocol
-
-    def cp_file(self, source: str, target: str, **_: Any) -> None:
-        self.pairs.append((source, self._strip_protocol(target)))
-
-    put_file = get_file = cp_file

@@ -18,9 +18,10 @@ from fsspec.spec import AbstractBufferedFile
 from fsspec.transaction import Transaction
 
 from dfs.client import DfsFile, DfsWriter
+from dfs.client.rpc.connections import ForkGuard
 from dfs.client.transactions import commit_together
 from dfs.client.writer import StoredWhenClosed
-from dfs.errors import DfsError, Unsupported
+from dfs.errors import Conflict, DfsError, Unsupported
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -31,6 +32,29 @@ BUFFER_SIZE: Final = 256 * 1024  # bytes that are read at once for who reads on 
 # Modules that put text and compressors around files, and whose `__exit__` does not tell of errors:
 WRAPPERS: Final = frozenset({"fsspec.core", "pandas.io.common"})
 WRAPPERS_DEPTH_MAX: Final = 8  # calls between such an `__exit__` and `close`
+
+
+class _Handle:
+    """An open `DfsFile` that is reopened on first use in a forked child, which cannot use the parent's connections."""
+
+    def __init__(self, fs: DfsFileSystem, file: DfsFile) -> None:
+        self.status = file.status
+        self._fs = fs
+        self._file = file
+        self._owner = ForkGuard()
+
+    @property
+    def file(self) -> DfsFile:
+        if not self._owner.is_here and not self._file.closed:
+            file = self._fs.client.open(self.status.path)
+            if (file.status.inode, file.version) != (self.status.inode, self.status.version):
+                file.close()  # otherwise the caller would read a mix of two versions
+                raise Conflict(f"{file.name!r} changed after the parent process opened it; open it again")
+            self._file, self._owner = file, ForkGuard()
+        return self._file
+
+    def close(self) -> None:
+        self._file.close()
 
 
 class ReadFile(io.BufferedIOBase):
@@ -44,7 +68,7 @@ class ReadFile(io.BufferedIOBase):
         self.path = self.name = raw.name
         self.size = raw.size
         self.blocksize = BUFFER_SIZE
-        self._raw = raw
+        self._handle = _Handle(fs, raw)
         self._position = 0
         self._next = 0  # where a read would go on
         self._buffer = b""
@@ -52,7 +76,7 @@ class ReadFile(io.BufferedIOBase):
 
     @property
     def details(self) -> dict[str, Any]:
-        return self.fs.describe(self._raw.status)
+        return self.fs.describe(self._handle.status)
 
     def info(self) -> dict[str, Any]:
         return self.details
@@ -67,10 +91,16 @@ class ReadFile(io.BufferedIOBase):
     def seekable(self) -> bool:
         return True
 
+    def _check_open(self) -> None:
+        if self.closed:
+            raise ValueError("I/O operation on closed file")
+
     def tell(self) -> int:
+        self._check_open()
         return self._position
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._check_open()
         bases = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.size}
         if whence not in bases or bases[whence] + offset < 0:
             raise ValueError(f"there is no position {offset} from {whence} in {self.path!r}")
@@ -78,26 +108,27 @@ class ReadFile(io.BufferedIOBase):
         return self._position
 
     def read(self, size: int | None = -1) -> bytes:
+        self._check_open()
         start, left = self._position, max(0, self.size - self._position)
         length = left if size is None or size < 0 else min(size, left)
         inner = start - self._buffer_start
         if inner >= 0 and inner + length <= len(self._buffer):
             data = self._buffer[inner : inner + length]
         elif start != self._next:
-            data = self._raw.read_at(start, length)
+            data = self._handle.file.read_at(start, length)
         elif length >= BUFFER_SIZE:
-            self._raw.seek(start)
-            data = self._raw.read(length)
+            self._handle.file.seek(start)
+            data = self._handle.file.read(length)
         else:
             rest = self._buffer[inner:] if inner >= 0 else b""
-            self._raw.seek(start + len(rest))
-            self._buffer, self._buffer_start = rest + self._raw.read(BUFFER_SIZE), start
+            self._handle.file.seek(start + len(rest))
+            self._buffer, self._buffer_start = rest + self._handle.file.read(BUFFER_SIZE), start
             data = self._buffer[:length]
         self._position = self._next = start + len(data)
         return data
 
-    def read1(self, size: int = -1) -> bytes:
-        return self.read(BUFFER_SIZE if size < 0 else size)
+    def read1(self, size: int | None = -1) -> bytes:
+        return self.read(BUFFER_SIZE if size is None or size < 0 else size)
 
     def readinto(self, buffer: WriteableBuffer) -> int:
         view = memoryview(buffer).cast("B")
@@ -107,17 +138,17 @@ class ReadFile(io.BufferedIOBase):
 
     def peek(self, _size: int = 0) -> bytes:
         """Return the bytes that come next, without moving."""
-        position = self._position
+        position = self.tell()
         inner = position - self._buffer_start
         if not 0 <= inner < len(self._buffer):
             self._next = position  # so that the buffer is filled
             self.read(1)
             self._position = self._next = position
             inner = position - self._buffer_start
-        return self._buffer[inner:]
+        return self._buffer[inner : self.size - self._buffer_start]
 
     def close(self) -> None:
-        self._raw.close()
+        self._handle.close()
         super().close()
 
     def __reduce__(self) -> tuple[Callable[..., ReadFile], tuple[object, ...]]:
@@ -137,16 +168,19 @@ class CachedFile(AbstractBufferedFile):
     """A file that is read through one of fsspec's caches, for those who ask for a `cache_type`."""
 
     def __init__(self, fs: DfsFileSystem, raw: DfsFile, **options: Any) -> None:
-        self._raw = raw
+        self._handle = _Handle(fs, raw)
         self._details = fs.describe(raw.status)
         super().__init__(fs, raw.name, "rb", **{**options, "size": raw.size})
 
     def _fetch_range(self, start: int, end: int) -> bytes:
-        return self._raw.read_at(start, max(0, end - start))
+        return self._handle.file.read_at(start, max(0, min(end, self.size) - start))
+
+    def readlines(self) -> list[bytes]:
+        return io.BytesIO(self.read()).readlines()  # the base class returns [b""] at the end of the file
 
     def close(self) -> None:
         super().close()
-        self._raw.close()
+        self._handle.close()
 
 
 class WrittenFile(StoredWhenClosed, io.BufferedIOBase):

@@ -23,6 +23,7 @@ JOBS = (  # functions of tests/support/data_programs.py
     "dask_processes",
     "duckdb_tables",
     "zarr_array",
+    "zarr_name_with_brackets",
     "xarray_dataset",
     "polars_by_open",
 )

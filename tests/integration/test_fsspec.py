@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
+import array
 import errno
+import gc
+import json
 import os
 import pickle
 import signal
-from collections.abc import Iterator
-from pathlib import Path
+import stat
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 import fsspec
+import fsspec.generic
 import pytest
 from fsspec.compression import compr
-from fsspec.spec import AbstractFileSystem
 from fsspec.tests import abstract
 from fsspec.transaction import Transaction
 
-from dfs.errors import InvalidArgument
-from dfs.fsspec import DfsFileSystem
+from dfs.errors import Conflict, InvalidArgument
+from dfs.fsspec import DfsFileSystem, planning, urls
 from dfs.fsspec.clients import close_clients
-from dfs.fsspec.file_system import _Plan
 from dfs.fsspec.files import WrittenFile
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -44,6 +49,10 @@ class DfsFixtures(abstract.AbstractFixtures):
         return DfsFileSystem(**options)
 
     @pytest.fixture
+    def local_fs(self) -> Any:  # fsspec 2024.6 declares this fixture in a way that pytest has deprecated
+        return fsspec.filesystem("file", auto_mkdir=True)
+
+    @pytest.fixture
     def fs_path(self, fs: DfsFileSystem) -> Iterator[str]:
         fs.mkdir("/abstract")
         yield "/abstract"
@@ -62,11 +71,15 @@ class TestPut(abstract.AbstractPutTests, DfsFixtures):
     pass
 
 
-class TestOpen(abstract.AbstractOpenTests, DfsFixtures):
+class Missing:
+    """Replaces the suites that fsspec 2024.6 does not have."""
+
+
+class TestOpen(getattr(abstract, "AbstractOpenTests", Missing), DfsFixtures):
     pass
 
 
-class TestPipe(abstract.AbstractPipeTests, DfsFixtures):
+class TestPipe(getattr(abstract, "AbstractPipeTests", Missing), DfsFixtures):
     pass
 
 
@@ -276,6 +289,43 @@ def test_a_link_is_not_moved_over_the_file_that_it_names(fs: DfsFileSystem) -> N
     assert fs.cat("/linked/moved") == b"the only copy"
 
 
+def in_forked_child(check: Callable[[], bool]) -> bool:
+    child = os.fork()
+    if not child:
+        signal.alarm(60)
+        passed = False
+        try:
+            passed = check()
+        finally:
+            os._exit(0 if passed else 1)
+    return os.waitpid(child, 0) == (child, 0)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("cache_type", [None, "none"])
+def test_a_forked_child_reads_an_inherited_file(fs: DfsFileSystem, cache_type: str | None) -> None:
+    data = os.urandom(1_000_000)
+    fs.pipe("/inherited", data)
+    with fs.open("/inherited", cache_type=cache_type) as file:
+        assert file.read(10) == data[:10]
+        assert in_forked_child(lambda: file.read() == data[10:])
+        assert file.read() == data[10:]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_never_mixes_two_versions_of_a_file(fs: DfsFileSystem) -> None:
+    def read_fails() -> bool:
+        with pytest.raises(Conflict, match="open it again"):
+            file.read()
+        return True
+
+    fs.pipe("/replaced", bytes(1_000_000))
+    with fs.open("/replaced") as file:
+        file.read(10)
+        fs.pipe("/replaced", b"x" * 1_000_000)
+        assert in_forked_child(read_fails)
+
+
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_has_a_client_of_its_own_though_it_got_the_number_of_an_ancestor(
     fs: DfsFileSystem, monkeypatch: pytest.MonkeyPatch
@@ -283,15 +333,7 @@ def test_a_forked_child_has_a_client_of_its_own_though_it_got_the_number_of_an_a
     fs.pipe("/forked", b"content")
     number = os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: number)
-    child = os.fork()
-    if not child:
-        signal.alarm(20)
-        is_right = False
-        try:
-            is_right = fs.cat("/forked") == b"content"
-        finally:
-            os._exit(0 if is_right else 1)
-    assert os.waitpid(child, 0) == (child, 0)
+    assert in_forked_child(lambda: fs.cat("/forked") == b"content")
 
 
 class ClosingCompressor:
@@ -496,9 +538,9 @@ def test_a_tree_is_planned_as_fsspec_does(
     (tmp_path / "link").symlink_to("tree")
     fs.makedirs("/there", exist_ok=True)
     monkeypatch.chdir(tmp_path)
-    plan = _Plan(fs)
-    AbstractFileSystem.put(plan, source, target, recursive=True)
-    assert fs._pairs_of_tree(source, target) == plan.pairs
+    fast = planning._plan_tree(fs, source, target)
+    monkeypatch.setattr(planning, "_plan_tree", lambda *_: None)
+    assert fast == planning.plan_put(fs, source, target, recursive=True, maxdepth=None)
 
 
 def test_a_tree_with_a_directory_that_cannot_be_read_is_not_stored_in_part(
@@ -517,3 +559,190 @@ def test_a_tree_with_a_directory_that_cannot_be_read_is_not_stored_in_part(
     with pytest.raises(PermissionError, match="closed"):
         fs.put(str(tmp_path / "tree"), "/in-part", recursive=True)
     assert not fs.exists("/in-part")
+
+
+# --- path spelling and patterns -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("root", ["/spelled//k", "/spelled/./k", "dfs:////spelled/x/../k/"])
+def test_redundant_path_components_do_not_change_results(fs: DfsFileSystem, root: str) -> None:
+    fs.pipe("/spelled/k/alpha.csv", b"1")
+    assert fs.glob(f"{root}/**/*.csv") == fs.ls(root, detail=False) == fs.find(root) == ["/spelled/k/alpha.csv"]
+    assert list(fs.get_mapper(root)) == ["alpha.csv"]
+
+
+def test_a_second_rsync_to_a_path_with_a_double_slash_deletes_nothing(
+    fs: DfsFileSystem, options: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(fsspec.config.conf, "dfs", options)
+    (tmp_path / "file").write_text("1")
+    for _ in range(2):
+        fsspec.generic.rsync(str(tmp_path), "dfs:///backup//s", delete_missing=True)
+        assert fs.find("/backup") == ["/backup/s/file"]
+
+
+def test_path_objects_are_accepted(fs: DfsFileSystem, tmp_path: Path) -> None:
+    root = PurePosixPath("/objects")
+    fs.pipe(root / "a", b"1")
+    fs.mv(root / "a", root / "b")
+    fs.cp(root / "b", root / "c")
+    fs.get(root / "c", tmp_path / "c")
+    fs.put(tmp_path / "c", root / "d")
+    assert fs.glob(root / "*") == ["/objects/b", "/objects/c", "/objects/d"]
+    assert fs.cat(root / "d") == b"1"
+
+
+def test_a_directory_moved_to_its_own_name_stays(fs: DfsFileSystem) -> None:
+    fs.pipe("/itself/a", b"1")
+    fs.mv("/itself", "/itself", recursive=True)
+    assert fs.find("/itself") == ["/itself/a"]
+
+
+def test_a_recursive_pattern_removes_nested_matches(fs: DfsFileSystem) -> None:
+    fs.pipe({"/nested/s/x": b"1", "/nested/z": b"2"})
+    fs.rm("/nested/**", recursive=True)
+    assert not fs.exists("/nested")
+
+
+def test_removing_a_missing_name_with_brackets_spares_similar_names(fs: DfsFileSystem) -> None:
+    files = {"/brackets/depthm/0": b"1", "/brackets/key1": b"2"}
+    fs.pipe(files)
+    with pytest.raises(FileNotFoundError, match="glob"):
+        fs.rm("/brackets/depth[m]", recursive=True)
+    fs.mkdir("/brackets/depth[m]")
+    for path in ("/brackets/depth[m]/0", "/brackets/depth[m]/*"):
+        with pytest.raises(FileNotFoundError):
+            fs.rm(path)
+    for key in ("key[1]", "key*"):
+        with pytest.raises(KeyError):
+            del fs.get_mapper("/brackets")[key]
+    assert fs.cat([*files]) == files
+
+
+def test_reads_and_copies_prefer_an_existing_name_to_a_pattern(fs: DfsFileSystem, tmp_path: Path) -> None:
+    fs.pipe({"/literal/d[1]/f": b"literal", "/literal/d1/f": b"other"})
+    assert fs.cat("/literal/d[1]/f") == b"literal"
+    assert fs.cat("/literal/d[1]/*") == {"/literal/d[1]/f": b"literal"}
+    fs.cp("/literal/d[1]/f", "/literal/copy")
+    assert fs.cat("/literal/copy") == b"literal"
+    fs.get("/literal/d[1]", str(tmp_path), recursive=True)
+    assert [path.read_bytes() for path in tmp_path.glob("*/f")] == [(tmp_path / "d[1]/f").read_bytes()] == [b"literal"]
+
+
+def test_cat_returns_the_requested_range(fs: DfsFileSystem) -> None:
+    fs.pipe({"/range/a": b"0123456789", "/range/b": b"abc"})
+    assert fs.cat("/range/a", start=1, end=3) == b"12"
+    assert fs.cat(["/range/a", "/range/b", "/range/c"], start=-2, on_error="omit") == {
+        "/range/a": b"89",
+        "/range/b": b"bc",
+    }
+
+
+def test_listings_describe_symbolic_links(fs: DfsFileSystem) -> None:
+    fs.pipe("/links/d/file", bytes(100))
+    for name, target in {"to-file": "d/file", "to-directory": "d", "broken": "nothing"}.items():
+        fs.client.symlink(target, f"/links/{name}")
+    for entries in (fs.ls("/links"), fs.find("/links", detail=True).values()):
+        assert {entry["destination"]: (entry["type"], entry["size"]) for entry in entries if entry["islink"]} == {
+            "d/file": ("file", 100),
+            "d": ("other", 0),
+            "nothing": ("other", 0),
+        }
+    assert fs.info("/links/to-directory").items() >= {"type": "directory", "islink": True}.items()
+    assert fs.lexists("/links/broken")
+
+
+# --- bad input ----------------------------------------------------------------------------------------------------
+
+
+def test_pipe_takes_any_buffer_but_no_text(fs: DfsFileSystem) -> None:
+    numbers = array.array("i", [1, 2])
+    fs.pipe("/buffer", numbers)
+    for arguments in (("/buffer", __file__), ({"/buffer": __file__},)):
+        with pytest.raises(TypeError, match="write_text"):
+            fs.pipe(*arguments)
+    assert fs.cat("/buffer") == numbers.tobytes()
+
+
+def test_an_unclosed_file_warns_and_keeps_the_previous_content(fs: DfsFileSystem) -> None:
+    fs.pipe("/unclosed", b"previous")
+
+    def write() -> None:
+        json.dump([1], fs.open("/unclosed", "w"))
+        gc.collect()
+
+    with pytest.warns(RuntimeWarning, match="/unclosed"):
+        write()
+    assert fs.cat("/unclosed") == b"previous"
+
+
+@pytest.mark.parametrize(
+    ("url", "stored"), [("dfs:/x", "/dfs:/x"), ("dfs://127.0.0.1:7401/x", "/127.0.0.1:7401/x"), ("dfs://top/x", None)]
+)
+def test_a_mistaken_url_works_and_warns_once(
+    fs: DfsFileSystem, caplog: pytest.LogCaptureFixture, url: str, stored: str | None
+) -> None:
+    urls._warn_once.cache_clear()
+    fs.pipe(url, b"1")
+    assert fs.cat(url) == fs.cat(stored or "/top/x") == b"1"
+    assert ["did you mean 'dfs:///PATH'" in message for message in caplog.messages] == ([True] if stored else [])
+
+
+def run_python(program: str, *arguments: str, **environment: str) -> str:
+    """Run a program with warnings as errors, and return its stderr."""
+    command = [sys.executable, "-W", "error", "-c", program, *arguments]
+    result = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stderr
+
+
+def test_a_misspelled_storage_option_warns_on_stderr() -> None:
+    stderr = run_python("import fsspec; fsspec.filesystem('dfs', confg='x', asynchronous=False)")
+    assert stderr == "dfs: ignoring the unknown storage option 'confg'; did you mean 'config'?\n"
+
+
+# --- local files --------------------------------------------------------------------------------------------------
+
+
+def test_relative_local_names_start_at_the_working_directory(
+    fs: DfsFileSystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fs.pipe({"/relative/a": b"1", "/relative/b": b"2"})
+    monkeypatch.chdir(tmp_path)
+    relative = str(tmp_path).lstrip("/")  # stays inside tmp_path even if it is resolved from "/"
+    fs.get(["/relative/a", "/relative/b"], [f"{relative}/a", f"{relative}/b"])
+    assert [(tmp_path / relative / name).read_bytes() for name in "ab"] == [b"1", b"2"]
+
+
+def test_lists_of_different_lengths_are_rejected(fs: DfsFileSystem, tmp_path: Path) -> None:
+    for method in (fs.get, fs.put, fs.copy):
+        with pytest.raises(ValueError, match="differ in length"):
+            method([f"{tmp_path}/a", f"{tmp_path}/b"], [f"{tmp_path}/c"])
+
+
+@pytest.mark.parametrize("in_batch", [False, True])
+def test_get_writes_into_a_pipe(fs: DfsFileSystem, tmp_path: Path, in_batch: bool) -> None:
+    fs.pipe({"/special/a": b"content", "/special/b": b""})
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    with os.fdopen(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        fs.get(["/special/a", "/special/b"][: 1 + in_batch], [pipe, tmp_path / "b"][: 1 + in_batch])
+        assert reader.read() == b"content"
+    assert stat.S_ISFIFO(pipe.stat().st_mode)
+
+
+def test_names_keep_their_bytes_in_an_ascii_locale(fs: DfsFileSystem, options: dict[str, Any], tmp_path: Path) -> None:
+    source = os.fsencode(tmp_path) + "/in/ä".encode()
+    os.makedirs(source)  # noqa: PTH103
+    for name in ("ö", "ü"):
+        os.close(os.open(source + b"/" + name.encode(), os.O_CREAT))
+    program = (
+        "import fsspec, json, sys; fs = fsspec.filesystem('dfs', **json.loads(sys.argv[1])); here = sys.argv[2]\n"
+        "fs.put(here + '/in', '/locale/\\xe9', recursive=True)\n"
+        "fs.put(here + '/in/*/*', '/locale/\\xe9/')\n"
+        "fs.get('/locale/\\xe9', here, recursive=True)"
+    )
+    run_python(program, json.dumps(options), str(tmp_path), LC_ALL="C", PYTHONCOERCECLOCALE="0", PYTHONUTF8="0")
+    names = ["/é/ä/ö", "/é/ä/ü", "/é/ö", "/é/ü"]
+    assert fs.find("/locale") == [f"/locale{name}" for name in names]
+    assert all(os.path.exists(os.fsencode(tmp_path) + name.encode()) for name in names)  # noqa: PTH110

@@ -124,6 +124,13 @@ def zarr_array(root: str, options: Options) -> object:
     return found[:10].tolist(), int(found[:].sum()), paths_below(root, options)
 
 
+def zarr_name_with_brackets(root: str, options: Options) -> object:
+    group = zarr.open_group(f"{root}/group", mode="w", storage_options=options or None)
+    group.create_array("depthm", data=np.arange(5))
+    group.create_array("depth[m]", shape=(5,), dtype="i8", overwrite=True)[:] = 0  # deletes the chunk
+    return group["depthm"][:].tolist(), paths_below(root, options)
+
+
 def xarray_dataset(root: str, options: Options) -> object:
     weather = xr.Dataset({"rain": (("day", "place"), np.random.default_rng(3).random((365, 20)))})
     weather.to_zarr(f"{root}/weather.zarr", storage_options=options or None, consolidated=False)

@@ -1,0 +1,130 @@
+"""The (source, target) pairs of `copy`, `get` and `put`.
+
+fsspec has many rules for where a file ends up: trailing slashes, patterns, lists, existing directories. To follow them
+exactly, these functions run fsspec's own methods against a recorder. The caller then transfers the files in batches.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from fsspec.core import has_magic
+from fsspec.implementations.local import make_path_posix
+from fsspec.spec import AbstractFileSystem
+
+from dfs import paths
+from dfs.fsspec.urls import has_directory_suffix, to_path
+
+if TYPE_CHECKING:
+    from dfs.fsspec.file_system import DfsFileSystem
+
+Pairs: TypeAlias = list[tuple[str, str]]
+
+
+def plan_copy(fs: DfsFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
+    source, target = _operands(source, target)
+    recorder = _Recorder(fs, source)
+    AbstractFileSystem.copy(recorder, recorder.source, _each(_remote, target), recursive, maxdepth)
+    return [(_stored(one), _stored(other)) for one, other in recorder.pairs]
+
+
+def plan_get(fs: DfsFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
+    source, target = _operands(source, target)
+    recorder = _Recorder(fs, source)
+    AbstractFileSystem.get(recorder, recorder.source, target, recursive=recursive, maxdepth=maxdepth)
+    return [(_stored(remote), make_path_posix(local)) for remote, local in recorder.pairs]
+
+
+def plan_put(fs: DfsFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
+    source, target = _operands(source, target)
+    if recursive and maxdepth is None and (pairs := _plan_tree(fs, source, target)):
+        return pairs
+    recorder = _Recorder(fs)
+    AbstractFileSystem.put(recorder, source, _each(_remote, target), recursive=recursive, maxdepth=maxdepth)
+    return [(make_path_posix(local), _stored(remote)) for local, remote in recorder.pairs]
+
+
+def _plan_tree(fs: DfsFileSystem, lpath: Any, rpath: Any) -> Pairs | None:
+    """Fast path of `plan_put` for a single local directory. Return None for any other source."""
+    if not isinstance(lpath, str) or not isinstance(rpath, str) or has_magic(lpath):
+        return None
+    source = make_path_posix(lpath)
+    root = source.rstrip("/")
+    if not root or not Path(root).is_dir():
+        return None
+    target = to_path(rpath)
+    if not has_directory_suffix(source) and (has_directory_suffix(rpath) or fs.isdir(target)):
+        target = paths.join(target, paths.from_local(paths.basename(root)))
+    prefix, skip = target.rstrip("/"), len(root)
+    walk = os.walk(root, onerror=_raise)  # by default, os.walk silently skips unreadable directories
+    found = [f"{parent}/{name}" for parent, directories, files in walk for name in (*directories, *files)]
+    return [(root, target), *((local, prefix + paths.from_local(local[skip:])) for local in sorted(found))]
+
+
+def _raise(error: OSError) -> None:
+    raise error
+
+
+def _operands(source: Any, target: Any) -> tuple[Any, Any]:
+    """Convert the operands to types that fsspec's rules accept.
+
+    A path object as the source of a string target stays as it is: fsspec treats it as a list with one item.
+    """
+    if isinstance(target, os.PathLike):
+        target = os.fspath(target)
+        source = os.fspath(source) if isinstance(source, os.PathLike) else source
+    source, target = (list(one) if isinstance(one, tuple) else one for one in (source, target))
+    if isinstance(source, list) and isinstance(target, list) and len(source) != len(target):
+        raise ValueError(f"the lists of sources and targets differ in length: {len(source)} and {len(target)}")
+    return source, target
+
+
+def _each(convert: Callable[[str], str], operand: Any) -> Any:
+    if isinstance(operand, str):
+        return convert(operand)
+    return [convert(os.fspath(one)) for one in ([operand] if isinstance(operand, os.PathLike) else operand)]
+
+
+def _remote(url: str) -> str:
+    """Return a cluster path as the recorder sees it: normalized, with its trailing slash, in the local encoding.
+
+    fsspec concatenates parts of local and cluster paths, so both must be in the same encoding.
+    """
+    path = paths.to_local(to_path(url))
+    return path.rstrip("/") + "/" if has_directory_suffix(url) else path
+
+
+def _stored(path: str) -> str:
+    """Inverse of `_remote`."""
+    return to_path(paths.from_local(path))
+
+
+class _Recorder:
+    """Stands in for the file system and records the transfers that fsspec requests."""
+
+    def __init__(self, fs: DfsFileSystem, source: Any = ()) -> None:
+        self.pairs: Pairs = []
+        self._fs = fs
+        self._source = source
+        self.source = _each(_remote, source)
+        if isinstance(source, str) and has_magic(source) and not fs._pattern(to_path(source)):
+            # A literal name. fsspec would apply its rules for patterns if it saw the special characters.
+            self.source = re.sub(r"[*?[]", "_", self.source)
+
+    def expand_path(self, _source: Any, **options: Any) -> list[str]:
+        return [paths.to_local(path) for path in self._fs.expand_path(self._source, **options)]
+
+    def isdir(self, path: str) -> bool:
+        return self._fs.isdir(_stored(path))
+
+    def _strip_protocol(self, path: str) -> str:
+        return path
+
+    def cp_file(self, source: str, target: str, **_: Any) -> None:
+        self.pairs.append((source, target))
+
+    put_file = get_file = cp_file
