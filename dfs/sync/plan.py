@@ -141,7 +141,7 @@ class Step(NamedTuple):
     path: str
     entry: Entry = OTHER
     old: Entry | None = None
-    is_empty: bool = False  # MAKE: there is no step below this directory
+    is_empty: bool = False  # MAKE: nothing is created in this directory
     has_time: bool = True  # COMPARE: both files have the same modification time
     reason: str = ""  # CLASH and KEEP: the explanation for the user
 
@@ -309,7 +309,7 @@ def plan_tree(
         if step.act in (Act.MAKE, Act.ENTER):
             below = steps_in(step.path, is_new=step.act is Act.MAKE)
             stack.append((step.path, iter(below)))
-            step = step._replace(is_empty=not below)
+            step = step._replace(is_empty=all(child.act is Act.SKIP for child in below))
         if step.act is not Act.ENTER:
             yield step
 

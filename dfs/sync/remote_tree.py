@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import stat
 import threading
 from collections.abc import Callable
@@ -70,7 +69,7 @@ def rows_of(directory: ListedDirectory) -> Rows:
     if directory.links:
         links = iter(directory.links)
         special = {
-            name: Entry(Type.LINK, link=os.fsdecode(next(links)))
+            name: Entry(Type.LINK, link=paths.decode_name(next(links)))
             for name, (size, _) in facts.items()
             if size == SPECIAL_SIZE
         }
@@ -104,7 +103,7 @@ def remote_entry(status: FileStatus) -> Entry:
     if status.kind is Kind.DIRECTORY:
         return DIRECTORY
     if status.mode and not stat.S_ISREG(status.mode):
-        return special_entry(status.mode, os.fsdecode(status.link))
+        return special_entry(status.mode, paths.decode_name(status.link))
     is_untouched = status.mode and status.mtime_us == status.ctime_us and status.version == status.inode
     return Entry(Type.FILE, status.size, status.mtime_ms or TIME_MS_MIN, is_dated=not is_untouched)
 

@@ -291,6 +291,13 @@ def test_target_that_refuses_attributes_gets_the_data_and_one_warning(
     assert client.exists("/s/b/file")
 
 
+def test_directory_with_only_skipped_entries_is_created(run: Sync, client: DfsClient) -> None:
+    Path("s/run").mkdir(parents=True)
+    os.mkfifo("s/run/pipe")
+    run("s dfs:/s")
+    assert [path for path, _ in client.walk("/s")] == ["/s/run"]
+
+
 def test_h_is_help_only_without_operands(run: Sync, client: DfsClient) -> None:
     write("s/file")
     assert run("-h").stdout.startswith("Usage:")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import contextlib
 import os
 import stat
 from collections.abc import Callable, Iterator, Mapping
@@ -20,7 +21,7 @@ from dfs.client.attributes import attributes_of, creator, set_local
 from dfs.client.local_files import settle
 from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
-from dfs.errors import DfsError, InvalidName, NotADirectory, NotFound, Unsupported
+from dfs.errors import AlreadyExists, DfsError, InvalidName, NotADirectory, NotFound, Unsupported
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind, NewAttributes
 from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
@@ -294,7 +295,8 @@ class Upload(Direction):
         if not self.local.is_dir():
             raise LocalError(f"{str(self.local)!r} is a file; use `dfs put`", EXIT_NOT_FOUND)
         if not self.options.is_dry:
-            self._make_private("")
+            with contextlib.suppress(AlreadyExists):  # `make_root` explains that the target is a file
+                self._make_private("")
             make_root(self.client, self.remote, parents=True)
         events = PackEvents(self._uploaded, self._failed, lambda item: self.submit(self._relative(item), 0))
         self.client.put_many(self._small_files(), events, overwrite=True, parents=True, keeps_time=True)
