@@ -62,11 +62,6 @@ def shows(client: DfsClient, folder: Path, path: str) -> bool:
     return seen == known or not seen.isdisjoint(known)
 
 
-def check_fetched(cli: Cli, remote: str, local: Path, rules: Rules) -> None:
-    """Raise `LocalError` when a tree is to be fetched into itself, seen in a mounted folder."""
-    _check_apart(_own_mounts(cli, Path(os.path.realpath(local))), local, remote, rules, is_storing=False)
-
-
 def check_download_target(cli: Cli, local: Path) -> None:
     """Raise `LocalError` if `local` is in a node's data directory."""
     place = Path(os.path.realpath(local))
