@@ -1,1 +1,1 @@
-"""The masters: the names and places of the cluster as Raft-replicated state."""
+"""The master daemon, which keeps the namespace and the chunk map as Raft-replicated state."""

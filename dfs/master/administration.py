@@ -1,5 +1,7 @@
-"""What administrators ask for: drain, maintain, remove and balance chunk servers; and of one master its leadership and
-its checkpoint."""
+"""Handlers for administrative requests.
+
+They cover chunk servers (decommission, maintenance, removal, balancing) and masters (leadership transfer, checkpoints).
+"""
 
 from __future__ import annotations
 
@@ -8,6 +10,7 @@ import time
 from pathlib import Path
 
 from dfs.errors import Conflict, InvalidArgument, NotFound, Overloaded
+from dfs.formatting import shell_quote
 from dfs.ids import ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.healing.balance import plan_balance
@@ -25,13 +28,13 @@ from dfs.net.aio_server import RequestContext
 from dfs.net.parts import CheckpointStatus, PlannedMove
 from dfs.raft.replicated_log import ReplicatedLog
 
-UNKNOWN_SHOWN_MAX = 8  # servers named in an error message
+UNKNOWN_SHOWN_MAX = 8  # maximum number of servers listed in an error message
 
 log = get_logger(__name__)
 
 
 class ServerAdministration:
-    """The leader's answers about its chunk servers."""
+    """Handles administrative requests about chunk servers on the leader."""
 
     def __init__(
         self,
@@ -46,7 +49,7 @@ class ServerAdministration:
         self.removal = Removal(state, leadership, lambda server: self._is_dead(server, self._clock.monotonic()))
 
     async def decommission(self, message: m.DecommissionServer, context: RequestContext) -> m.Message:
-        """Drain a server, or plan it, or let it stay; asked twice, the second time finds it done."""
+        """Start, plan or cancel the draining of a chunk server. The request is idempotent."""
         await self._leadership.barrier(context.deadline)
         server = self._find(message.name)
         server_set = self._heard_servers()
@@ -67,18 +70,18 @@ class ServerAdministration:
         return m.DecommissionServerReply(server.name, mode, count, size, len(left), eta_s)
 
     def _heard_servers(self) -> ServerSet:
-        """Judge all servers; raise `Overloaded` while a new leader does not know yet which of them run."""
+        """Return a snapshot of all servers; raise `Overloaded` while a new leader does not know which are alive."""
         server_set = self._monitor.server_set()
         if not server_set.is_complete:
             names = ", ".join(member.name for member in server_set.unknown[:UNKNOWN_SHOWN_MAX])
             raise Overloaded(
-                f"this leader has not heard {len(server_set.unknown)} of the chunk servers yet ({names}); it knows"
-                f" whether they run after {self._config.dead_after_s:g} s at the latest: ask again then"
+                f"the new leader has not yet received a heartbeat from {len(server_set.unknown)} of the chunk servers "
+                f"({names}); retry in at most {self._config.dead_after_s:g} s"
             )
         return server_set
 
     def _to_copy(self, server_id: ServerId, server_set: ServerSet) -> tuple[int, int]:
-        """Count the chunks that would miss a replica without this server, and their bytes."""
+        """Return the number and total size of the chunks that would be under-replicated without this server."""
         count = size = 0
         for row in self._state.chunks.sets_on(server_id):
             others = [member for member in server_set.members_of(row.servers) if member.server_id != server_id]
@@ -87,34 +90,34 @@ class ServerAdministration:
         return count, size
 
     def _refuse_too_few(self, server: RegisteredServer, left: int) -> None:
-        """Raise unless the others can hold every chunk of this server that all together could hold."""
+        """Raise `Conflict` if too few servers would remain for a replication goal that can be met now."""
         present = left + 1
         goals = [row.goal for row in self._state.chunks.sets_on(server.server_id) if row.goal <= present]
         goal = max([*goals, min(self._config.replication, present)])
         if left < goal:
             raise Conflict(
-                f"without chunk server {server.name} {left} are left that can take chunks, and chunks want {goal}"
-                " replicas each; add a server first, or lower the replication of their files (dfs setrep)"
+                f"cannot drain chunk server {server.name}: chunks need {goal} replicas, but only {left} of the other "
+                "servers can accept chunks; add a server first, or lower the replication of the files (dfs setrep)"
             )
 
     @staticmethod
     def _refuse_too_full(server: RegisteredServer, size: int, free: int) -> None:
         if size > free:
             raise Conflict(
-                f"chunk server {server.name} holds {size} bytes that need a place elsewhere, and the others have {free}"
-                " bytes free; add disks or servers, or delete files, first"
+                f"cannot drain chunk server {server.name}: {size} bytes must be moved, but the other servers have "
+                f"only {free} bytes free; add disks or servers, or delete files"
             )
 
     async def maintenance(self, message: m.SetMaintenance, context: RequestContext) -> m.Message:
         if not 0 <= message.duration_s <= m.MAINTENANCE_MAX_S:
             raise InvalidArgument(
-                f"a maintenance of {message.duration_s:g} s is not between 0 and {m.MAINTENANCE_MAX_S:g} s; a server"
-                " that is away for longer should be drained (dfs admin decommission)"
+                f"maintenance duration must be between 0 and {m.MAINTENANCE_MAX_S:g} s, got {message.duration_s:g} s; "
+                "for a longer outage, drain the server (dfs admin decommission)"
             )
         await self._leadership.barrier(context.deadline)
         server = self._find(message.name)
         if message.duration_s:
-            self._heard_servers()  # the answer counts what will have no other live replica
+            self._heard_servers()  # the reply counts the chunks that will have no other live replica
         until_ms = self._wall_ms() + round(message.duration_s * 1000) if message.duration_s else 0
         await self._leadership.propose_or_raise(SetServerMode(server.server_id, server.is_leaving, until_ms))
         log.info("maintenance_set", server=server.name, until_ms=until_ms, asked_by=context.peer)
@@ -134,12 +137,13 @@ class ServerAdministration:
             age_s = self._view.age_s(server.server_id, now_s)
             if age_s == NEVER_HEARD_S:
                 raise Overloaded(
-                    f"this leader is new, and knows {self._config.dead_after_s:g} s after its begin at the latest "
-                    f"whether chunk server {server.name} runs; ask again then"
+                    f"the new leader does not yet know whether chunk server {server.name} is running; retry in at "
+                    f"most {self._config.dead_after_s:g} s"
                 )
             raise Conflict(
-                f"chunk server {server.name} was heard {age_s:.0f} s ago, and registers again if it runs: drain it "
-                f"(dfs admin decommission {server.name}), stop it, and remove it {self._config.dead_after_s:g} s later"
+                f"chunk server {server.name} sent a heartbeat {age_s:.0f} s ago and would register again; drain it "
+                f"(dfs admin decommission {shell_quote(server.name)}), stop it, and remove it "
+                f"{self._config.dead_after_s:g} s later"
             )
         try:
             count, lost = await self.removal.forget(server.server_id, is_forced=message.is_forced)
@@ -153,11 +157,11 @@ class ServerAdministration:
         return self._view.liveness(server.server_id, now_s) is Liveness.DEAD
 
     async def balance(self, message: m.BalanceServers, context: RequestContext) -> m.Message:
-        """Plan, start or stop; a start of what runs already changes its threshold only."""
+        """Plan, start or stop balancing. Starting it while it is running only changes the threshold."""
         if message.action not in ("plan", "start", "stop"):
-            raise InvalidArgument(f"balance cannot {message.action!r}; it can plan, start and stop")
+            raise InvalidArgument(f"invalid balance action {message.action!r}; expected plan, start or stop")
         if not 0 < message.threshold <= 1:
-            raise InvalidArgument(f"a threshold of {message.threshold:g} is not a share between 0 and 1")
+            raise InvalidArgument(f"balance threshold must be greater than 0 and at most 1, got {message.threshold:g}")
         await self._leadership.barrier(context.deadline)
         if message.action != "stop":
             self._heard_servers()
@@ -181,7 +185,7 @@ class ServerAdministration:
         return [server for server in self._state.servers() if name in (server.name, id_text(server.server_id))]
 
     def _find(self, name: str) -> RegisteredServer:
-        """Return the server of this name or id; of several with one name, the one that does not count as dead."""
+        """Return the server with this name or ID. If several share the name, prefer the one that is not dead."""
         found = self._named(name)
         now_s = self._clock.monotonic()
         if len(found) > 1:
@@ -190,9 +194,9 @@ class ServerAdministration:
             return found[0]
         if found:
             listed = ", ".join(f"{id_text(server.server_id)} at {server.address}" for server in found)
-            raise InvalidArgument(f"{len(found)} chunk servers are called {name!r}; name one by its id: {listed}")
+            raise InvalidArgument(f"{len(found)} chunk servers are named {name!r}; specify one by its ID: {listed}")
         known = ", ".join(sorted({server.name for server in self._state.servers()})[:20])
-        raise NotFound(f"no chunk server is called {name!r}; known names: {known or 'none'}")
+        raise NotFound(f"no chunk server is named {name!r}; known names: {known or 'none'}")
 
     def _name(self, server_id: ServerId) -> str:
         server = self._state.server(server_id)
@@ -203,13 +207,13 @@ class ServerAdministration:
 
 
 class MasterAdmin:
-    """One master's answers to administrators."""
+    """Handles administrative requests addressed to one master: leadership transfer and checkpoints."""
 
     def __init__(self, replicated: ReplicatedLog, leadership: Leadership) -> None:
         self._log, self._leadership = replicated, leadership
 
     async def transfer(self, message: m.TransferLeadership, context: RequestContext) -> m.Message:
-        """Hand over; asked twice, the second time finds it done."""
+        """Transfer leadership to the target master. The request is idempotent."""
         await self._leadership.barrier(context.deadline)
         if message.target != self._leadership.name:
             log.info("leadership_handing_over", target=message.target, asked_by=context.peer)
@@ -229,11 +233,10 @@ class MasterAdmin:
         file = self._log.checkpoint_file(message.index)
         if file is None:
             raise Conflict(
-                f"master {self._leadership.name} has no checkpoint {message.index} any more: newer ones have "
-                "replaced it; begin again"
+                f"checkpoint {message.index} of master {self._leadership.name} was replaced by a newer one; start again"
             )
         if not 0 <= message.offset <= file.size:
-            raise InvalidArgument(f"offset {message.offset} is not within the {file.size} bytes of the checkpoint")
+            raise InvalidArgument(f"offset {message.offset} is outside the checkpoint, which has {file.size} bytes")
         data = await asyncio.to_thread(_read, file.path, message.offset)
         return m.ReadCheckpointReply(data, message.offset + len(data) >= file.size)
 
@@ -244,4 +247,4 @@ def _read(path: Path, offset: int) -> bytes:
             file.seek(offset)
             return file.read(m.CHECKPOINT_PIECE_MAX)
     except FileNotFoundError:
-        raise Conflict(f"the checkpoint {path.name} was replaced by newer ones; begin again") from None
+        raise Conflict(f"checkpoint {path.name} was replaced by a newer one; start again") from None

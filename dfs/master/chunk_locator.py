@@ -1,6 +1,6 @@
-"""Tell clients where to read and where to write: locations, chains, and the tokens that open them.
+"""Chunk lookup and allocation: replica locations for readers, replication chains for writers, and access tokens.
 
-The caller makes sure that the state may be read.
+The caller is responsible for any read barrier that is needed before the state is read.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.auth import TOKENS_REMEMBERED, ClusterKey, Rights, sign_token
 
-LOCATE_MANY_EXTENTS_MAX = 4_000  # in one LocateManyReply: about 20 ms of a master's time
-CONTENT_TOLD_MAX = 512 * 1024  # bytes of inline chunks after which a reply ends; the rest comes with the next
-INLINE_SIZE_MAX = 4096  # bytes of a chunk that clients may send with their commit
-INLINE_OFFERED_MAX = MEMORY_MAX * 3 // 4  # bytes of memory that inline chunks take when no more are asked for
-COMMIT_MARGIN = 0.9  # of the orphan grace: the rest covers clocks, resends and the age a server rounds down
-KEEP_WITHIN_S = 300  # that a writer may be silent before its put is given up; clients speak five times as often
-SERVERS_NAMED_MAX = 12  # in an error message
-SLOW_PENALTY = 0.5  # behind those that are prompt, before those that are late
-READ_TOKEN_STEPS = 8  # in the life of a READ token; those of a chunk that are given out within one are the same
+LOCATE_MANY_EXTENTS_MAX = 4_000  # per LocateManyReply; takes the master about 20 ms
+CONTENT_TOLD_MAX = 512 * 1024  # a reply ends after this many bytes of inline chunks; the next page has the rest
+INLINE_SIZE_MAX = 4096  # largest chunk, in bytes, that a client may send inside its commit
+INLINE_OFFERED_MAX = MEMORY_MAX * 3 // 4  # above this memory use, clients are told not to send inline chunks
+COMMIT_MARGIN = 0.9  # fraction of orphan_grace offered to writers; the rest covers clock skew, retries and rounding
+KEEP_WITHIN_S = 300  # a put expires after this long without a keepalive; clients send five per period
+SERVERS_NAMED_MAX = 12  # maximum number of servers listed in an error message
+SLOW_PENALTY = 0.5  # ranks a slow server after responsive servers and before late ones
+READ_TOKEN_STEPS = 8  # steps per token lifetime; all READ tokens issued for a chunk within one step are identical
 _ONE_CHUNK = m.Allocate(1, is_kept=True)
 _READ_ORDER = (Liveness.ALIVE, Liveness.LATE, Liveness.DEAD)
 
 
 class ServerTable:
-    """The `servers` of one reply: each is written once and referred to by index.
+    """The `servers` table of one reply. Each server appears once and is referenced by index.
 
-    Without a `view` (only the leader has one) every server is presumed alive.
+    Without a `view`, which only the leader has, every server is presumed alive.
     """
 
     def __init__(self, state: MasterState, view: ClusterView | None, now_s: float) -> None:
@@ -63,11 +63,11 @@ class ServerTable:
         return index
 
     def indexes(self, servers: Iterable[ServerId]) -> tuple[int, ...]:
-        """Return the indexes of those that are registered."""
+        """Return the table indexes of `servers`, skipping any that are not registered."""
         return tuple(index for server_id in servers if (index := self.index(server_id)) is not None)
 
     def in_read_order(self, servers: Collection[ServerId], turn: int) -> tuple[int, ...]:
-        """Return the indexes of `servers`: alive and prompt ones first, beginning with another one each turn."""
+        """Return the indexes of `servers`, healthiest first; `turn` rotates servers of equal rank to spread reads."""
         found = self.indexes(servers)
         start = turn % len(found) if found else 0
         return tuple(sorted(found[start:] + found[:start], key=self._ranks.__getitem__))
@@ -87,7 +87,7 @@ def _located_file(
     rest = its.mode, its.uid, its.gid, node.mtime_us, its.link
     if isinstance(node, Directory):
         return parts.LocatedFile(path, parts.Kind.DIRECTORY, node.size, node.mtime_ms, 0, 0, (), False, *rest)
-    is_partial |= not its.is_regular  # older clients fetch what a link names
+    is_partial |= not its.is_regular  # older clients then fetch the target of the symlink
     return parts.LocatedFile(
         path, parts.Kind.FILE, node.size, node.mtime_ms, node.version, its.replication, extents, is_partial, *rest
     )
@@ -95,12 +95,12 @@ def _located_file(
 
 def _located_hole(message: m.Locate, length: int) -> parts.LocatedExtent:
     if not message.knows_holes:
-        raise Unsupported(f"{message.path!r} has holes, which this client does not know; read it by a newer one")
+        raise Unsupported(f"{message.path!r} is a sparse file, which this client cannot read; upgrade the client")
     return parts.LocatedExtent(HOLE, 0, length, length, crc_of_zeros(length), b"", ())
 
 
 class ChunkLocator:
-    """Answers Locate and Allocate from the state and the leader's soft view."""
+    """Answers Locate and Allocate requests from the replicated state and the leader's view of the chunk servers."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class ChunkLocator:
         self._config, self._state, self._view = config, state, view
         self._key, self._clock, self._rng = key, clock, rng
         self._turn = 0
-        self._number = new_mark()  # of the last chunk: two masters do not count alike
+        self._number = new_mark()  # sequence number of the last chunk; the random start differs between masters
         self._read_token = lru_cache(TOKENS_REMEMBERED)(
             lambda handle, expires_ms: sign_token(key, handle, Rights.READ, expires_ms)
         )
@@ -125,19 +125,21 @@ class ChunkLocator:
     # --- reading ------------------------------------------------------------------------------------
 
     def _read_expiry_ms(self) -> int:
-        """Return the end of a READ token, which stays the same for a while: so a token is made once for many readers of
-        a chunk, and proved once by its servers."""
+        """Return the expiry time for READ tokens, rounded down to a step.
+
+        Rounding lets many readers of a chunk share one token, so it is signed once and each server verifies it once.
+        """
         step_ms = round(self._config.token_lifetime_s * 1000) // READ_TOKEN_STEPS + 1
         return self._expiry_ms() // step_ms * step_ms
 
     def locate(self, message: m.Locate, *, hears_servers: bool = True) -> m.LocateReply:
-        """Return a window of a file's extents with replicas and READ tokens.
+        """Return one page of a file's extents with their replica locations and READ tokens.
 
-        `hears_servers` false: this master does not lead, so it gets no heartbeats and knows nobody for dead.
+        `has_heartbeats` is false on a follower, which receives no heartbeats and so presumes every server alive.
         """
         if message.first_extent < 0 or message.version < 0:
             raise InvalidArgument(
-                f"extent {message.first_extent} of version {message.version} cannot be: both count up"
+                f"extent index and version must not be negative, got {message.first_extent} and {message.version}"
             )
         found = self._state.extents(message.path, message.first_extent, m.LOCATE_EXTENTS_MAX, message.version)
         table = ServerTable(self._state, self._view if hears_servers else None, self._clock.monotonic())
@@ -174,16 +176,18 @@ class ChunkLocator:
         return parts.LocatedTail(tail.handle, self._state.stat(tail.path).size, token, table.indexes(tail.servers))
 
     def locate_many(self, message: m.LocateMany, *, hears_servers: bool = True) -> m.LocateManyReply:
-        """Return a page of what is below a directory; each chunk that its files share is told once."""
+        """Return one page of the files below a directory. A chunk shared by several files is listed once."""
         if not 1 <= message.limit <= m.LOCATE_FILES_MAX:
-            raise InvalidArgument(f"{message.limit} files were asked for; 1 to {m.LOCATE_FILES_MAX} go in one call")
+            raise InvalidArgument(f"limit must be between 1 and {m.LOCATE_FILES_MAX} files, got {message.limit}")
         found = self._state.content_below(message.path, message.after)
         return self._located(found, message.limit, hears_servers=hears_servers)
 
     def locate_files(self, message: m.LocateFiles, *, hears_servers: bool = True) -> m.LocateManyReply:
-        """Return the same of files that are named."""
+        """Return the locations of the given files, in the same format as `locate_many`."""
         if not 1 <= len(message.paths) <= m.LOCATE_FILES_MAX:
-            raise InvalidArgument(f"{len(message.paths)} files were named; 1 to {m.LOCATE_FILES_MAX} go in one call")
+            raise InvalidArgument(
+                f"a request must name between 1 and {m.LOCATE_FILES_MAX} files, got {len(message.paths)}"
+            )
         found = self._state.contents(message.paths)
         return self._located(found, m.LOCATE_FILES_MAX, hears_servers=hears_servers)
 
@@ -215,7 +219,7 @@ class ChunkLocator:
             return parts.LocatedChunk(handle, chunk.length, chunk.crc, b"", (), self._state.inline.get(handle))
         token = self._read_token(handle, expires_ms)
         self._turn += 1
-        if chunk is None:  # the invariants of the state forbid it; the client says that the bytes have no replica
+        if chunk is None:  # violates a state invariant; the client reports that the data has no replica
             return parts.LocatedChunk(handle, 0, 0, token, ())
         return parts.LocatedChunk(
             handle, chunk.length, chunk.crc, token, table.in_read_order(chunk.servers, self._turn)
@@ -224,19 +228,19 @@ class ChunkLocator:
     # --- writing --------------------------------------------------------------------------------------
 
     def allocate(self, message: m.Allocate) -> m.AllocateReply:
-        """Return fresh handles with chains and WRITE tokens; raise `NotEnoughServers` or `InvalidArgument`."""
+        """Return new chunk handles with chains and WRITE tokens; raise `NotEnoughServers` or `InvalidArgument`."""
         replication = message.replication or self._config.replication
         if not 1 <= message.count <= m.ALLOCATE_COUNT_MAX:
-            raise InvalidArgument(f"{message.count} chunks were asked for; 1 to {m.ALLOCATE_COUNT_MAX} go in one call")
+            raise InvalidArgument(f"chunk count must be between 1 and {m.ALLOCATE_COUNT_MAX}, got {message.count}")
         if not 1 <= replication <= m.REPLICATION_MAX:
-            raise InvalidArgument(f"a replication of {replication} is not between 1 and {m.REPLICATION_MAX}")
+            raise InvalidArgument(f"replication must be between 1 and {m.REPLICATION_MAX}, got {replication}")
         if len(message.exclude) > m.EXCLUDE_MAX:
             raise InvalidArgument(f"{len(message.exclude)} servers are excluded; the limit is {m.EXCLUDE_MAX}")
         size = self._config.chunk_size
         chains = self._chains(message.count, replication, message.exclude)
         table = ServerTable(self._state, self._view, self._clock.monotonic())
         expires_ms = self._expiry_ms()
-        now_ms = max(self._clock.wall_ms(), self._state.clock_ms)  # never before the horizon, also if the clock is late
+        now_ms = max(self._clock.wall_ms(), self._state.clock_ms)  # not before the horizon, even if the clock lags
         chunks = []
         for chain in chains:
             handle = self._new_handle(message, now_ms)
@@ -259,18 +263,20 @@ class ChunkLocator:
         )
 
     def _takes_inline(self, replication: int) -> bool:
-        """Whether small chunks may come with their commits: there is room, and so they are on as many disks at least as
-        chunk servers would have to put them."""
+        """Return whether clients may send small chunks inside their commits.
+
+        The state must have room, and a quorum of masters must be at least as large as the required number of replicas.
+        """
         if self._state.level < LEVEL_INLINE or self._state.inline.memory_size >= INLINE_OFFERED_MAX:
             return False
         return len(self._config.masters) // 2 + 1 >= self._needed(replication)
 
     def new_handle(self) -> ChunkHandle:
-        """Return the handle of a chunk that is committed at once."""
+        """Return a handle for a chunk that is committed immediately."""
         return self._new_handle(_ONE_CHUNK, max(self._clock.wall_ms(), self._state.clock_ms))
 
     def chain(self, replication: int, exclude: Collection[ServerId] = ()) -> tuple[RegisteredServer, ...]:
-        """Return where to store chunks now; raise `NotEnoughServers`."""
+        """Choose the servers on which to store a chunk; raise `NotEnoughServers`."""
         servers = (self._state.server(server_id) for server_id in self._chains(1, replication, exclude)[0])
         return tuple(server for server in servers if server is not None)
 
@@ -282,7 +288,7 @@ class ChunkLocator:
         return plan_chains(candidates, count, replication, self._config.chunk_size, self._rng.random)
 
     def _names_writers(self, message: m.Allocate) -> bool:
-        """Whether the new chunks say whose they are; those of a put that began without that go on without."""
+        """Return whether new handles embed a writer ID. A put that started without one continues without one."""
         if not message.is_kept or self._state.level < LEVEL_WRITERS:
             return False
         return not message.first or self._state.writer_of(message.first) is not None
@@ -295,28 +301,31 @@ class ChunkLocator:
         return new_writers_handle(now_ms, writer, self._state.life, self._number)
 
     def _needed(self, replication: int) -> int:
-        """Return how many servers a chain must have. One that is drained, or was replaced, is no reason to wait."""
+        """Return the minimum length of a chain. Draining and replaced servers do not count toward the cluster size."""
         servers = self._state.servers()
         replaced = replaced_ones(servers, self._view)
         count = sum(not server.is_leaving and server.server_id not in replaced for server in servers)
         return replicas_needed(self._config.replicas_min, replication, count)
 
     def _is_gathering(self) -> bool:
-        """Whether a new leader still waits for the first heartbeats: short chains would then be nobody's wish."""
+        """Return whether a new leader is still waiting for first heartbeats; until then, short chains are refused."""
         if not self._view.is_young(self._clock.monotonic()):
             return False
         seen = (self._view.get(server.server_id) for server in self._state.servers())
         return not all(server is not None and server.has_heartbeat for server in seen)
 
     def _candidates(self, exclude: Collection[ServerId], needed: int) -> tuple[list[Candidate], list[str]]:
-        """Return who can take a chunk now, and for each other server why not; slow ones only if they are needed."""
+        """Return the servers that can accept a chunk, and the reason why each other server cannot.
+
+        Slow servers are included only if there are fewer than `needed` servers without them.
+        """
         now_s, wall_ms = self._clock.monotonic(), max(self._clock.wall_ms(), self._state.clock_ms)
         candidates, refused = [], []
         for server in self._state.servers():
             seen = self._view.get(server.server_id)
             reason = why_no_chunk(server, self._view, now_s, wall_ms, self._config.chunk_size)
             if not reason and server.server_id in exclude:
-                reason = "just failed this client"
+                reason = "was excluded by the client after a failure"
             if reason or seen is None:
                 refused.append(f"{server.name} ({server.address}) {reason}")
                 continue
@@ -326,25 +335,25 @@ class ChunkLocator:
         return (prompt if len(prompt) >= needed else candidates), refused
 
     def _shortage(self, replication: int, needed: int, usable: int, refused: list[str]) -> NotEnoughServers:
-        named = "; ".join(refused[:SERVERS_NAMED_MAX]) or "no chunk server ever registered"
+        named = "; ".join(refused[:SERVERS_NAMED_MAX]) or "no chunk server has registered"
         more = f"; and {len(refused) - SERVERS_NAMED_MAX} more" if len(refused) > SERVERS_NAMED_MAX else ""
         return NotEnoughServers(
-            f"{usable} of {usable + len(refused)} chunk servers can take a chunk; {replication} are wanted and at least"
-            f" {needed} needed: {named}{more}. Start or add chunk servers, or free space{self._way_out(usable)}"
-            f"{self._unended()}"
+            f"{usable} of {usable + len(refused)} chunk servers can accept a chunk, but at least {needed} must "
+            f"(replication {replication}): {named}{more}. Start or add chunk servers, or free "
+            f"space{self._way_out(usable)}{self._unended()}"
         )
 
     def _unended(self) -> str:
-        """Return how much of the space comes back by itself: a cluster without files would seem to be full for ever."""
+        """Return a hint about the space held by uncommitted chunks, which can fill a cluster that has no files."""
         count, size = self._view.unclaimed.space(lambda handle: self._state.chunk(handle) is not None)
         if not count:
             return ""
         return (
-            f". {count} chunks with {size} bytes are in no file yet; those of puts that will never end are deleted "
-            f"{KEEP_WITHIN_S // 60} minutes after their clients were last heard"
+            f". {count} chunks ({size} bytes) are not committed to any file yet; chunks of interrupted puts are "
+            f"deleted {KEEP_WITHIN_S // 60} minutes after the client's last keepalive"
         )
 
     def _way_out(self, usable: int) -> str:
         if not usable or self._config.replicas_min:
             return ""
-        return "; remove one that is gone for good (dfs admin remove), or allow a single copy (replicas_min = 1)"
+        return "; remove a server that is permanently gone (dfs admin remove), or allow one replica (replicas_min = 1)"

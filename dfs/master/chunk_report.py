@@ -1,9 +1,9 @@
-"""Judge what a chunk server says that it holds against what the chunk map says. Pure: moments are arguments.
+"""Compare the replicas that a chunk server reports with the chunk map. Pure: the current time is an argument.
 
-Why missing replicas are not simply "in the map but not in the report": a chunk can be published and committed while
-the report is on its way. Whatever was published before the map was compared stands in a heartbeat, at the latest in
-the second one that arrives afterwards (the first may have been collected before). So the missing ones wait for two
-heartbeats, and what heartbeats mentioned meanwhile is left alone.
+A replica that is in the map but not in a report is not necessarily missing, because a chunk can be written and
+committed while the report is in transit. Any replica written before the comparison appears in a heartbeat, at the
+latest in the second one that arrives afterwards (the first may have been assembled earlier). The leader therefore waits
+for two heartbeats and ignores replicas that heartbeats have mentioned in the meantime.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from dfs.master.state.views import ChunkView
 from dfs.net.messages import ChunkReport
 from dfs.net.parts import ReplicaReport
 
-HEARTBEATS_AWAITED = 2  # after a comparison, before a replica counts as missing (see above)
-CHANGE_MEMORY_S = 60.0  # four times what a chunk server waits for the answer to a page before it begins anew
-CHANGES_KEPT_MAX = 200_000  # of one server; at the most that heartbeats can carry, more than half a minute
-STALLED_AFTER_S = 30.0  # an unfinished report without a new page is asked for again
-ORPHANS_MAX = 100  # on one server, that are believed whatever else it holds
+HEARTBEATS_AWAITED = 2  # after a comparison, before a replica counts as missing (see the module docstring)
+CHANGE_MEMORY_S = 60.0  # four times the timeout after which a chunk server restarts an unanswered report
+CHANGES_KEPT_MAX = 200_000  # per server; covers more than 30 s of heartbeats at their maximum size
+STALLED_AFTER_S = 30.0  # request a new report if an unfinished one makes no progress for this long
+ORPHANS_MAX = 100  # up to this many orphans on one server are deleted regardless of what else it holds
 _HALVES = struct.Struct(">QQ")
 
 
 class Verdict(enum.Enum):
-    """What to do about one reported replica."""
+    """The classification of one reported replica, which determines what the leader does with it."""
 
-    KEEP = "keep"  # as in the map
-    LIST = "list"  # good, but the map does not name this server: correct the map
-    STALE = "stale"  # another length or CRC than the map's: delete
-    GARBAGE = "garbage"  # released: delete after the grace period
-    ORPHAN = "orphan"  # never committed, and no command can do it any more: delete
-    GIVEN_UP = "given up"  # its writer cannot commit it any more: delete
-    YOUNG = "young"  # unknown, but a writer may still commit it
-    FOREIGN = "foreign"  # older than these masters' whole state: of another life of the cluster, not ours to delete
+    KEEP = "keep"  # matches the chunk map
+    LIST = "list"  # valid, but the map does not list this server: add it to the map
+    STALE = "stale"  # length or CRC differs from the map: delete
+    GARBAGE = "garbage"  # no longer referenced: delete after the grace period
+    ORPHAN = "orphan"  # never committed, and too old to be committed: delete
+    GIVEN_UP = "given up"  # its put was abandoned, so it cannot be committed: delete
+    YOUNG = "young"  # unknown, but its writer may still commit it
+    FOREIGN = "foreign"  # predates the masters' state, so it belongs to an earlier cluster incarnation: keep
 
     @property
     def is_delete(self) -> bool:
@@ -56,11 +56,11 @@ def judge(
     horizon_ms: int,
     is_given_up: bool = False,
 ) -> Verdict:
-    """Return the verdict on a replica that `server_id` holds; `chunk` is the map's entry of the same handle.
+    """Classify a replica held by `server_id`; `chunk` is the chunk map's entry for the same handle.
 
-    A replica of length 0 stands for one of which only the handle is known. `is_given_up`: by the state, which knows its
-    own chunks by their handles, so there can be masses of them. `born_ms` and `horizon_ms` are the state's:
-    the age of a replica is never judged by the clock of its server.
+    A replica length of 0 means that only the handle is known. `is_given_up` says that the state has recorded the
+    chunk's put as abandoned; the state recognizes its own handles, so any number of such replicas may be deleted.
+    `born_ms` and `horizon_ms` come from the replicated state: a chunk server's clock never determines a replica's age.
     """
     if chunk is not None:
         if replica.length and (replica.length, replica.crc) != (chunk.length, chunk.crc):
@@ -76,17 +76,18 @@ def judge(
 
 
 class ReportTally:
-    """How many replicas of its last report (by page), and since then, this state cannot explain.
+    """Per-page counts of the replicas that the state cannot account for, in a server's last report and since.
 
-    Puts that never ended leave a few orphans. Where they are masses, and most of what a server holds, the state has
-    lost its past and was born by a clock that was late, so that its birth does not tell them apart: they are strays.
+    Interrupted puts leave a few orphans. If orphans are numerous and make up most of a server's replicas, the masters
+    have probably lost their state and created a new one with a lagging clock, so that the state's creation time does
+    not identify the replicas as foreign. They are then counted as strays and kept.
     """
 
     def __init__(self) -> None:
         self._pages: dict[int, tuple[int, int, int]] = {}
 
     def begin(self, page: int) -> None:
-        """Count a page anew, from the first on all of them."""
+        """Reset the counts of a page. Page 0 resets all pages."""
         if page == 0:
             self._pages.clear()
         self._pages.pop(page, None)
@@ -101,7 +102,7 @@ class ReportTally:
 
     @property
     def has_masses(self) -> bool:
-        """Whether its orphans are too many to be believed."""
+        """Whether there are so many orphans that deleting them would be unsafe."""
         orphans, count = (sum(page[place] for page in self._pages.values()) for place in (1, 2))
         return orphans > ORPHANS_MAX and 2 * orphans > count
 
@@ -112,9 +113,10 @@ class ReportTally:
 
 
 class HandleColumn:
-    """Ascending handles at 16 bytes each; a set would take six times as much, and every server reports at once.
+    """A sorted set of chunk handles that uses 16 bytes per handle.
 
-    Kept as two columns of 64-bit halves, so that looking one up is a bisection in C.
+    A Python set would use six times as much memory, and all servers report to a new leader concurrently. The handles
+    are stored as two arrays of 64-bit halves, so that a lookup is a binary search in C.
     """
 
     def __init__(self) -> None:
@@ -122,7 +124,7 @@ class HandleColumn:
         self._low = array("Q")
 
     def extend(self, handles: Sequence[bytes]) -> None:
-        """Add handles above all that are here."""
+        """Append sorted handles that are greater than all existing ones."""
         halves = struct.unpack(f">{2 * len(handles)}Q", b"".join(handles))
         self._high.extend(halves[0::2])
         self._low.extend(halves[1::2])
@@ -148,7 +150,7 @@ class HandleColumn:
 
 
 class ReportIntake:
-    """The pages of one full report. Rule 1: only `accept` changes it."""
+    """Collects the pages of one full chunk report. Only `accept` modifies it."""
 
     def __init__(self, report_id: int, now_s: float) -> None:
         self.report_id = report_id
@@ -158,7 +160,7 @@ class ReportIntake:
         self._page = -1
 
     def accept(self, report: ChunkReport, now_s: float) -> None:
-        """Take the next page in (or the last one again, resent); raise `InvalidArgument` when it does not fit."""
+        """Add the next page, or accept a retransmission of the last; raise `InvalidArgument` if it is out of order."""
         handles = [replica.handle for replica in report.replicas]
         is_resend = report.page == self._page
         follows = is_resend or (report.page == self._page + 1 and not self.is_complete)
@@ -179,20 +181,20 @@ class ReportIntake:
 
 
 def check_handles(handles: Iterable[bytes]) -> None:
-    """Raise `InvalidArgument` unless each is a chunk handle by its size."""
+    """Raise `InvalidArgument` if any handle has the wrong length."""
     for handle in handles:
         if len(handle) != ID_SIZE:
-            raise InvalidArgument(f"a chunk handle has {ID_SIZE} bytes, not {len(handle)}")
+            raise InvalidArgument(f"chunk handle must be {ID_SIZE} bytes, got {len(handle)}")
 
 
 class RecentChanges:
-    """What one server's heartbeats said of each chunk lately: newer than any report that is on its way."""
+    """Replica additions and removals from a server's recent heartbeats, which override any report in transit."""
 
     def __init__(self) -> None:
-        self._last: dict[ChunkHandle, tuple[bool, float]] = {}  # handle -> (is held, when heard), oldest first
+        self._last: dict[ChunkHandle, tuple[bool, float]] = {}  # handle -> (is held, time received), oldest first
 
     def note(self, handles: Iterable[ChunkHandle], now_s: float, *, is_held: bool) -> None:
-        change = (is_held, now_s)  # one for all: a busy leader remembers a hundred thousand handles
+        change = (is_held, now_s)  # shared to save memory: a busy leader tracks 100,000 handles
         for handle in handles:
             self._last.pop(handle, None)
             self._last[handle] = change

@@ -1,7 +1,7 @@
-"""The cluster's time of day, by which tokens and trash expire: no single wrong clock decides it.
+"""The cluster's wall-clock time, which governs token and trash expiry and tolerates one wrong clock.
 
-Masters ask each other; chunk servers tell their time in heartbeats, and are told the cluster's in the answers.
-Differences are kept against a clock that nobody sets and that counts a suspend (`dfs.clock.boot_s`).
+Masters poll each other's clocks. Chunk servers send their time in heartbeats and receive the cluster time in the
+replies. Offsets are stored relative to a monotonic clock that keeps running during suspend (`dfs.clock.boot_s`).
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from dfs.net.aio_channel import AioChannel
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import Ping, Pong
 
-TOLERANCE_MS = 5_000  # clocks that differ by less are as good as each other: the message may have been so late
-FEW = 100  # clocks that are compared whenever one is heard; more are every COMPARED_EVERY_S
+TOLERANCE_MS = 5_000  # smaller differences are ignored, because they may be message delay
+FEW = 100  # up to this many clocks are compared on every sample; more only every COMPARED_EVERY_S
 COMPARED_EVERY_S = 1.0
-MEMORY_S = 3_600.0  # a clock that was not heard for so long has no say
-ALONE_AFTER_S = 10.0  # a master that has heard no two other clocks until then goes by its own
-ASK_EVERY_S = 30.0  # between two looks at the clock of another master
+MEMORY_S = 3_600.0  # samples older than this are discarded
+ALONE_AFTER_S = 10.0  # a master that has not sampled two other clocks by then trusts its own
+ASK_EVERY_S = 30.0  # interval for polling another master's clock
 ASK_TIMEOUT_S = 2.0
 
 log = get_logger(__name__)
 
 
 def bounds_of(others: Iterable[float]) -> tuple[float, float]:
-    """Return the least and the greatest time that a further clock may show without being outvoted.
+    """Return the earliest and latest time that one more clock may show without being outvoted by `others`.
 
-    It is outvoted by a majority of all clocks, itself included, that show more, or that show less.
+    A clock is outvoted if a majority of all clocks, counting itself, are ahead of it, or a majority are behind it.
     """
     shown = sorted(others)
     spare = len(shown) // 2 - 1
@@ -41,13 +41,13 @@ def bounds_of(others: Iterable[float]) -> tuple[float, float]:
 
 
 class ClusterClock:
-    """A `Clock` whose time of day is this machine's, as far as a majority of the known clocks does not object."""
+    """A `Clock` that uses the local wall-clock time, clamped to the range that a majority of known clocks accepts."""
 
     def __init__(self, own: Clock) -> None:
         self._own = own
-        self._steady_s = boot_s if own is SYSTEM_CLOCK else own.monotonic  # a pretended clock is never suspended
+        self._steady_s = boot_s if own is SYSTEM_CLOCK else own.monotonic  # a simulated clock is never suspended
         self._began_s = self._steady_s()
-        self._heard: dict[str | ServerId, tuple[float, float]] = {}  # by node: its time less the steady one, and when
+        self._heard: dict[str | ServerId, tuple[float, float]] = {}  # node -> (offset from steady clock, sample time)
         self._bounds_ms = bounds_of(())
         self._compared_s = self._began_s
 
@@ -55,11 +55,11 @@ class ClusterClock:
         return self._own.monotonic()
 
     def own_ms(self) -> int:
-        """Return the time of day that this machine shows."""
+        """Return the local machine's wall-clock time."""
         return self._own.wall_ms()
 
     def wall_ms(self) -> int:
-        """Return the cluster's time of day."""
+        """Return the cluster's wall-clock time."""
         own_ms, (least_ms, greatest_ms) = self._own.wall_ms(), self._bounds_ms
         if least_ms == -math.inf:
             return own_ms
@@ -68,11 +68,11 @@ class ClusterClock:
 
     @property
     def is_sure(self) -> bool:
-        """Whether a wrong clock of this machine would have been noticed, if there is anybody to notice it."""
+        """Whether enough clocks were sampled to detect a wrong local clock, or the wait for them has timed out."""
         return len(self._heard) >= 2 or self._steady_s() - self._began_s > ALONE_AFTER_S
 
     def note(self, node: str | ServerId, clock_ms: int) -> None:
-        """Hear what the clock of another node shows; 0: an older program, which does not tell."""
+        """Record a sample of another node's clock. Older versions do not report their time and send 0."""
         now_s = self._steady_s()
         if clock_ms > 0:
             self._heard[node] = clock_ms - now_s * 1000, now_s
@@ -84,13 +84,13 @@ class ClusterClock:
         self._bounds_ms = least_ms - TOLERANCE_MS, greatest_ms + TOLERANCE_MS
 
     def ahead_ms(self, node: str | ServerId) -> int:
-        """Return how far the clock of a node is before the cluster's time; negative: behind; 0: or not known."""
+        """Return how far a node's clock is ahead of the cluster time: negative if behind, 0 if unknown."""
         heard = self._heard.get(node)
         return 0 if heard is None else round(heard[0] + self._steady_s() * 1000) - self.wall_ms()
 
 
 class ClocksDuty:
-    """Ask the other masters for their time, on every master: a new leader has to know it from its first command on."""
+    """Polls the other masters' clocks. Runs on followers too, because a new leader needs the time immediately."""
 
     name = "clocks"
     interval_s = 1.0
@@ -98,7 +98,7 @@ class ClocksDuty:
     def __init__(self, config: ClusterConfig, name: str, key: ClusterKey, clock: ClusterClock) -> None:
         self._others = [master for master in config.masters if master.name != name]
         self._key, self._clock = key, clock
-        self._due_s: dict[str, float] = {}  # when to ask again
+        self._due_s: dict[str, float] = {}  # master -> time of the next poll
         self._was_wrong = False
 
     async def run_once(self) -> None:

@@ -1,4 +1,4 @@
-"""Run one master: build its parts, serve until a signal comes, and stop cleanly."""
+"""The master process: assemble its components, serve until signalled, and shut down cleanly."""
 
 from __future__ import annotations
 
@@ -28,10 +28,12 @@ from dfs.raft.log import RaftLog
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.renewal import begin_anew
 
-DESCRIPTORS_WANTED = CONNECTIONS_MAX + 256  # the rest: journal, raft connections, logs
-STATE_FOLDER = "raft"  # what the log makes in a data directory
-RETIRE_S = 2.0  # to give the leadership away before a stop; a master that cannot stops as if it were killed
-GC_THRESHOLDS = (5_000, 50, 100)  # allocations (each may be a block of 64 files: 15 ms), then rounds: no cycles here
+DESCRIPTORS_WANTED = CONNECTIONS_MAX + 256  # 256 for the journal, Raft connections and logs
+STATE_FOLDER = "raft"  # the subdirectory that the Raft log creates in the data directory
+RETIRE_S = 2.0  # timeout for the leadership transfer at shutdown; if it fails, the other masters hold an election
+# The state has no reference cycles, so collect rarely. The first threshold counts allocations; each may be a block of
+# 64 files, which makes a collection take 15 ms. The other two count collections.
+GC_THRESHOLDS = (5_000, 50, 100)
 
 log = get_logger(__name__)
 
@@ -39,7 +41,7 @@ log = get_logger(__name__)
 def run(config: ClusterConfig, name: str) -> None:
     """Serve as master `name` until SIGTERM or SIGINT.
 
-    Raise `ConfigError` or `StorageCorrupt` when it cannot start; the reason stands in the log, too.
+    Log and raise `ConfigError` or `StorageCorrupt` if the master cannot start.
     """
     configure("master", name, "info", None)
     try:
@@ -57,23 +59,23 @@ def run(config: ClusterConfig, name: str) -> None:
 
 
 async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -> bool:
-    """Return whether this master is to begin anew, because its name leads to a better address now."""
+    """Serve until stopped; return whether to restart because the host name now resolves to a better address."""
     stop = _stop_on_signals()
     for warning in config.warnings:
         log.warning("config_warning", text=warning)
     late = LateAddresses([master.address, master.raft_address])
     if not await _addresses_ready(late, stop):
         return False
-    state = MasterState()  # its options are replicated: the leader brings them in line with the configuration
+    state = MasterState()  # its options are replicated; the leader updates them from the configuration
     key.hellos.is_upgraded = lambda: state.level >= LEVEL_BOUND_HELLO and not config.old_clients
     service: MasterService | None = None
-    first_turn: asyncio.Task[None] | None = None  # kept, for loops forget their tasks
+    first_turn: asyncio.Task[None] | None = None  # the event loop holds only weak references to tasks
 
     def on_leadership(is_leader: bool) -> None:
         nonlocal first_turn
         if service is not None:
             service.on_leadership(is_leader)
-            if is_leader:  # before any client's change: the first file has the replication that is configured
+            if is_leader:  # run before any client mutation, so that the first file gets the configured replication
                 first_turn = asyncio.create_task(run_turn(OptionsDuty(config, state, service.leadership)))
 
     raft = RaftLog(
@@ -119,7 +121,7 @@ async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -
 
 
 async def _stopped_or_moved(stop: asyncio.Event, late: LateAddresses) -> None:
-    """Return when the master is to stop, or has to listen elsewhere."""
+    """Wait until the master must stop or must listen on a different address."""
     while not stop.is_set():
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(MOVED_EVERY_S):
@@ -129,9 +131,9 @@ async def _stopped_or_moved(stop: asyncio.Event, late: LateAddresses) -> None:
 
 
 async def _addresses_ready(late: LateAddresses, stop: asyncio.Event) -> bool:
-    """Wait until this machine has the master's addresses; False when it is to stop before that."""
+    """Wait until the master's addresses exist on this machine; return False if it is stopped first."""
     while not stop.is_set():
-        if late.are_ready():  # nothing else runs in this loop yet: it may be held up
+        if late.are_ready():  # blocking is harmless: nothing else runs on the event loop yet
             return True
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LOOK_AGAIN_S):
@@ -146,10 +148,10 @@ def _open_metrics(
     service: MasterService,
     server: AioServer,
 ) -> None:
-    """Serve metrics until the stack ends, where an address is configured for them."""
+    """Serve metrics until `stack` is closed, if a metrics address is configured."""
     if not master.metrics_address:
         return
-    from dfs.master.metrics import MasterMetrics  # noqa: PLC0415 - not without need: it loads the metrics library
+    from dfs.master.metrics import MasterMetrics  # noqa: PLC0415 - loads the metrics library only when needed
     from dfs.net.metrics_port import open_metrics_port, page_of  # noqa: PLC0415 - likewise
 
     metrics = MasterMetrics(
@@ -176,7 +178,7 @@ async def _start_log(raft: RaftLog, master: MasterConfig) -> None:
 
 
 def _names_in(folder: Path) -> set[str]:
-    """Return what a folder holds. In newer Pythons `Path.exists` and `Path.glob` hide errors."""
+    """Return the names in a directory. Avoids `Path.exists` and `Path.glob`, which hide errors in newer Pythons."""
     try:
         return {entry.name for entry in folder.iterdir()}
     except FileNotFoundError:
@@ -184,17 +186,18 @@ def _names_in(folder: Path) -> set[str]:
 
 
 def _check_folder(master: MasterConfig) -> None:
-    """Refuse a folder that something else uses, and raise `OSError` for one that cannot be read.
+    """Raise `ConfigError` if the data directory holds unrelated data, or `OSError` if it is unreadable.
 
-    A master would start there without knowing a single file.
+    In either case the master would otherwise start with an empty namespace.
     """
     names = _names_in(master.data_dir) - {"lost+found"}
     for part in ("log", "checkpoints"):
         _names_in(master.data_dir / STATE_FOLDER / part)
     if names and STATE_FOLDER not in names:
         raise ConfigError(
-            f"the data directory {master.data_dir} of master {master.name} holds {min(names)!r} and no state of this"
-            " version of dfs; correct data_dir, or move away what is there (it may be the state of another version)"
+            f"data directory {master.data_dir} of master {master.name} contains {min(names)!r} but no state of this "
+            "version of dfs; correct data_dir, or move the contents elsewhere (they may be the state of another "
+            "version)"
         )
 
 
@@ -205,7 +208,7 @@ async def _cancel(tasks: Sequence[asyncio.Task[None]]) -> None:
 
 
 def _stop_on_signals() -> asyncio.Event:
-    """Return an event that SIGTERM and SIGINT set; errors that no task owns go to the log from now on."""
+    """Return an event that is set by SIGTERM and SIGINT, and start logging unhandled event loop errors."""
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
 
     def report(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -219,7 +222,7 @@ def _stop_on_signals() -> asyncio.Event:
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Return uvloop's factory where it is installed (the extra `fast`), None for the standard loop."""
+    """Return uvloop's loop factory if it is installed (the `fast` extra), or None for the standard loop."""
     try:
         import uvloop  # noqa: PLC0415 - optional
     except ImportError:
@@ -229,7 +232,7 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 
 
 def settle_memory() -> None:
-    """Keep the garbage collector away from the loaded state: a full search through it would stall the loop."""
+    """Exclude the loaded state from garbage collection, because a full collection would stall the event loop."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

@@ -1,7 +1,7 @@
-"""What the leader tells those who look after a cluster: surveys of files and their chunks, and what servers work on.
+"""Diagnostic queries on the leader: surveys of files and their chunks, and the workload of the chunk servers.
 
-Both are reads behind a barrier; a page of a survey is of one instant, and small, so that the loop serves others between
-two pages.
+Both run after a read barrier. Each survey page is a consistent snapshot and is small, so that the event loop can serve
+other requests between pages.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dfs.net.parts import HealingRules, ServerLoad, SurveyedChunk, SurveyedExten
 
 
 class Diagnosis:
-    """The leader's answers to those who look after the cluster."""
+    """Handles the `SurveyFiles` and `GetReport` requests on the leader."""
 
     def __init__(
         self, state: MasterState, view: ClusterView, reports: Reports, leadership: Leadership, key: ClusterKey
@@ -35,11 +35,11 @@ class Diagnosis:
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
 
     async def survey(self, message: m.SurveyFiles, context: RequestContext) -> m.Message:
-        """Answer with one page of files and their chunks."""
+        """Return one page of files and their chunks."""
         if not 1 <= message.limit <= m.SURVEY_STEPS_MAX or message.extents_told < 0:
             raise InvalidArgument(
-                f"a page of {message.limit} entries was asked for, behind {message.extents_told} extents; "
-                f"1 to {m.SURVEY_STEPS_MAX} go in one page"
+                f"survey limit must be between 1 and {m.SURVEY_STEPS_MAX} and the extent index must not be negative, "
+                f"got {message.limit} and {message.extents_told}"
             )
         await self._leadership.barrier(context.deadline)
         message = self._state.followed(message)
@@ -60,13 +60,13 @@ class Diagnosis:
         )
 
     def _tail_of(self, root: str, found: FoundFile) -> TailRecord | None:
-        """Return the open tail of a file whose extents are told to their end; a tail is no extent yet."""
+        """Return a file's open tail if this page contains the file's last extent. A tail is not an extent yet."""
         if found.first_extent + len(found.extents) < found.extent_count:
             return None
         return self._state.tails.at(paths.join(root, found.path) if found.path else root)
 
     async def report(self, _message: m.GetReport, context: RequestContext) -> m.Message:
-        """Answer with what each server said last of its work, and the times that healing goes by."""
+        """Return each chunk server's last reported workload and the timing settings for healing."""
         await self._leadership.barrier(context.deadline)
         config, now_s = self._config, self._clock.monotonic()
         waiting = {server_id: len(book) for server_id, book in self._reports.books().items()}
@@ -94,7 +94,7 @@ class Diagnosis:
 
 
 class _ChunkTable:
-    """The `chunks` of one reply: each is written once and referred to by index."""
+    """The `chunks` table of one reply. Each chunk appears once and is referenced by index."""
 
     def __init__(self, state: MasterState, servers: ServerTable, token: Callable[[ChunkHandle], bytes]) -> None:
         self._state, self._servers, self._token = state, servers, token
@@ -110,7 +110,7 @@ class _ChunkTable:
 
     def _row(self, handle: ChunkHandle) -> SurveyedChunk:
         chunk, token = self._state.chunk(handle), self._token(handle)
-        if chunk is None:  # the invariants of the state forbid it; told as a chunk without any replica
+        if chunk is None:  # violates a state invariant; report a chunk without replicas
             return SurveyedChunk(handle, 0, 0, 1, (), token)
         replicas = self._servers.indexes(chunk.servers)
         return SurveyedChunk(handle, chunk.length, chunk.crc, chunk.goal, replicas, token, is_inline=chunk.is_inline)
@@ -125,7 +125,7 @@ class _ChunkTable:
         extents = tuple(
             SurveyedExtent(self.index(handle), offset, length)
             for handle, offset, length in found.extents
-            if handle != HOLE  # there is nothing that could be lost
+            if handle != HOLE  # a hole has no data to lose
         )
         if tail is not None:
             extents += (SurveyedExtent(self._tail_index(tail, file.replication), 0, 0),)

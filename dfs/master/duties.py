@@ -1,4 +1,4 @@
-"""What the leader does by itself, now and then, without being asked: a class for each duty, and their loop."""
+"""The master's periodic background tasks and the loop that runs them."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from dfs.master.state.commands import ExpireLocks, ExpireSessions, ExpireTrash, 
 from dfs.net.messages import HOLDER_SILENCE_MS
 from dfs.net.parts import ReplicaReport
 
-TRASH_BATCH = 100  # trash entries released by one command; a directory may hold many files
-TRASH_ROUNDS_MAX = 20  # commands in one turn; the next turn goes on
-SESSIONS_BATCH = 1000  # sessions dropped by one command
-HOLDERS_BATCH = 1000  # clients whose locks one command frees
-LOCKS_STEP_MAX_S = 15.0  # of silence that one turn counts: in a longer pause nobody could renew a lock
-CLOCK_LATE_MAX_MS = 3_600_000  # that the clock of a state without commands may be late
-STOOD_STILL_FACTOR = 3  # turns of the liveness duty that may be missed before this master itself stood still
+TRASH_BATCH = 100  # trash entries released per command; an entry may be a directory with many files
+TRASH_ROUNDS_MAX = 20  # commands per run; the next run continues
+SESSIONS_BATCH = 1000  # sessions expired per command
+HOLDERS_BATCH = 1000  # lock holders expired per command
+LOCKS_STEP_MAX_S = 15.0  # most idle time charged per run: clients cannot renew locks while the leader is paused
+CLOCK_LATE_MAX_MS = 3_600_000  # maximum lag of the state clock while no commands are applied
+STOOD_STILL_FACTOR = 3  # missed liveness runs after which the master assumes that it was itself paused
 
 log = get_logger(__name__)
 
 
 class Duty(Protocol):
-    """Something the leader does every `interval_s`. `run_once` is one turn, bounded in work."""
+    """A background task that runs every `interval_s` seconds. Each call of `run_once` does bounded work."""
 
     name: str
 
@@ -43,7 +43,7 @@ class Duty(Protocol):
 
 
 class LivenessDuty:
-    """Notice servers that fall silent or come back, and tell what that means for the chunks."""
+    """Detects chunk servers that become unresponsive or recover, and logs the effect on replication."""
 
     name = "liveness"
 
@@ -54,7 +54,7 @@ class LivenessDuty:
 
     async def run_once(self) -> None:
         now_s = self._clock.monotonic()
-        last_turn_s = max(self._last_turn_s, self._view.began_s)  # no turns are taken while another master leads
+        last_turn_s = max(self._last_turn_s, self._view.began_s)  # the task does not run on a follower
         self._last_turn_s = now_s
         pause_s = now_s - last_turn_s - self.interval_s
         if pause_s > STOOD_STILL_FACTOR * self.interval_s:
@@ -90,12 +90,12 @@ class LivenessDuty:
                 log.warning("server_late", **facts, silent_s=silent_s)
             case (Liveness.DEAD, _) | (Liveness.LATE, Liveness.ALIVE):
                 log.info("server_back", **facts)
-            case _:  # first judged alive, or still presumed: nothing to tell
+            case _:  # first seen alive, or still presumed alive: not worth a message
                 log.debug("server_judged", **facts, state=transition.after.value)
 
 
 class OptionsDuty:
-    """Bring the replicated options in line with this leader's configuration, and an idle state's clock up to date."""
+    """Updates the replicated options from the leader's configuration, and advances the state clock when idle."""
 
     name = "options"
     interval_s = 2.0
@@ -115,12 +115,12 @@ class OptionsDuty:
             await self._leadership.propose_or_raise(wanted)
             log.info("options_set", **{field: getattr(wanted, field) for field in wanted.__struct_fields__})
         elif self._leadership.now_ms() - state.clock_ms > self._clock_late_max_ms:
-            # Any command brings the time along, and with it the horizon.
+            # Any command advances the state clock, and with it the orphan horizon.
             await self._leadership.propose_or_raise(wanted)
 
 
 class TrashDuty:
-    """Release trash whose time has come, and what is left of large subtrees that were released before."""
+    """Releases expired trash entries, and continues releasing large subtrees that were deleted earlier."""
 
     name = "trash"
     interval_s = 1.0
@@ -141,7 +141,7 @@ class TrashDuty:
 
 
 class SessionsDuty:
-    """Drop the sessions of clients that went away."""
+    """Expires the sessions of idle clients."""
 
     name = "sessions"
     interval_s = 30.0
@@ -156,14 +156,14 @@ class SessionsDuty:
 
 
 class LocksDuty:
-    """Free the locks of clients that are gone."""
+    """Releases the locks of clients that stopped renewing them."""
 
     name = "locks"
     interval_s = 10.0
 
     def __init__(self, state: MasterState, leadership: Leadership) -> None:
         self._state, self._leadership = state, leadership
-        self._last = 0, 0.0  # the term and the time of the last turn
+        self._last = 0, 0.0  # term and time of the last run
 
     async def run_once(self) -> None:
         last_term, last_s = self._last
@@ -174,7 +174,7 @@ class LocksDuty:
 
 
 class GarbageDuty:
-    """Fill the order books of live servers with released chunks whose grace period is over."""
+    """Queues delete orders on live servers for unreferenced chunks whose grace period has ended."""
 
     name = "garbage"
 
@@ -203,7 +203,7 @@ class GarbageDuty:
 
 
 class ReportsDuty:
-    """Compare the chunk map with full reports that came to their end, one after the other."""
+    """Compares completed full chunk reports with the chunk map, one at a time."""
 
     name = "reports"
     interval_s = 0.5
@@ -226,8 +226,8 @@ def all_duties(
     clock: Clock,
     healers: Sequence[Duty] = (),
 ) -> list[Duty]:
-    """Return every duty of a master; `healers` are those of `MasterService.healing_duties`."""
-    by_the_cluster = leadership.clock  # whose time of day decides what expires
+    """Return the master's general background tasks, followed by `healers` (`MasterService.healing_duties`)."""
+    by_the_cluster = leadership.clock  # expiry uses the cluster time, not the local time
     return [
         LivenessDuty(config, state, view, clock),
         OptionsDuty(config, state, leadership),
@@ -241,7 +241,7 @@ def all_duties(
 
 
 async def run_duty(duty: Duty, leadership: Leadership) -> None:
-    """Run a duty for ever, in turns, whenever this master leads."""
+    """Run a background task periodically until cancelled. Only `ClocksDuty` also runs on followers."""
     is_of_followers = isinstance(duty, ClocksDuty)
     while True:
         await asyncio.sleep(duty.interval_s)
@@ -250,12 +250,12 @@ async def run_duty(duty: Duty, leadership: Leadership) -> None:
 
 
 async def run_turn(duty: Duty) -> None:
-    """Take one turn of a duty. A failed one is logged; the next one tries again."""
+    """Run a background task once. Failures are logged, and the next run retries."""
     try:
         await duty.run_once()
-    except (NotLeader, NoQuorum, OutcomeUnknown) as error:  # the next leader, or the next turn, does it
+    except (NotLeader, NoQuorum, OutcomeUnknown) as error:  # the next run or the next leader retries
         log.info("duty_interrupted", duty=duty.name, reason=error.message)
     except DfsError as error:
         log.warning("duty_failed", duty=duty.name, code=error.code, reason=error.message)
-    except Exception:  # a task root: one bad turn must not end the duty
+    except Exception:  # one failed run must not terminate the task
         log.exception("duty_crashed", duty=duty.name)

@@ -1,11 +1,11 @@
-"""The replicated state as JSON lines, for people and other programs, and back into the data directories of masters.
+"""Export the replicated state as JSON Lines, and import it into the data directories of masters.
 
-Line 1 is the header, then one record per line in the order of the dump, then a trailer with the number of records of
-each type and the CRC32C of all bytes before it. Ids are hex, sizes bytes, times milliseconds since 1970. The header
-names the level of the state (dfs.feature_level) unless it is the first one.
+Line 1 is the header. It is followed by one record per line in dump order, and by a trailer with the number of records
+of each type and the CRC32C of all preceding bytes. IDs are hexadecimal, sizes are in bytes, and times are in
+milliseconds since the epoch. The header includes the feature level (dfs.feature_level) unless that is level 1.
 
-An import verifies all lines before it writes, and a directory is complete or untouched. Every master of the cluster
-gets the same state at the same place of the same log, so none of them needs the others (docs/internals/masters.md).
+An import validates all lines before writing anything, and installs each data directory atomically. Every master gets
+the same state at the same log index, so each can import independently (docs/internals/masters.md).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from dfs.raft.records import Entry
 FORMAT = "dfs-export"
 FORMAT_VERSION = 1
 LINE_SIZE_MAX = 64 * 1024 * 1024  # bytes; a file of 262,144 extents takes about 25 MiB
-_ROWS_MAX = 5000  # rows of a piece
+_ROWS_MAX = 5000  # rows per checkpoint piece
 _DAMAGED = (
     OverflowError,
     msgspec.MsgspecError,
@@ -65,8 +65,8 @@ def _fields_of(row: type[msgspec.Struct]) -> tuple[msgspec.structs.FieldInfo, ..
     return msgspec.structs.fields(row)
 
 
-# A record has the fields of its row, except that those of nodes tell paths. These fields look different in it:
-_FIELDS: dict[str, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {  # name in the record, write, read
+# A record has the same fields as its row, except that node records have full paths. These fields are converted:
+_FIELDS: dict[str, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {  # record key, encode, decode
     "server_id": ("server", bytes.hex, bytes.fromhex),
     "handle": ("chunk", bytes.hex, bytes.fromhex),
     "session": ("session", bytes.hex, bytes.fromhex),
@@ -106,19 +106,20 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
     "holder": (rows.HolderRows, rows.HolderRow),
     "lock": (rows.LockRows, rows.LockRow),
 }
-_ATTRIBUTES = ("mtime_rest_us", "ctime_us", "mode", "uid", "gid", "link", "xattrs")  # of a node, where not the default
+# Omitted when they have the default.
+_ATTRIBUTES = ("mtime_rest_us", "ctime_us", "mode", "uid", "gid", "link", "xattrs")
 _TYPES = {row: name for name, (_, row) in _TABLES.items()}
 
 
-# --- pieces to lines
+# --- export: checkpoint pieces to lines ---------------------------------------------------------------
 
 
 def export_lines(pieces: Iterable[bytes], *, cluster: str, log_index: int) -> Iterator[bytes]:
-    """Yield the lines of a dumped state, each with its newline; raise `VersionMismatch` for that of a newer program."""
+    """Yield the newline-terminated lines for a dumped state; raise `VersionMismatch` if its format is too new."""
     stream = map(read_piece, pieces)
     start = next(stream)
     if not isinstance(start, rows.Start):
-        raise StorageCorrupt("the dumped state does not begin with its level")
+        raise StorageCorrupt("the dumped state does not start with its feature level")
     counts: Counter[str] = Counter()
     crc = 0
     for record in _records(start, stream, cluster, log_index):
@@ -155,7 +156,7 @@ def _snapshot_path(row: rows.SnapshotRow) -> str:
 
 
 class _Trees:
-    """Which tree the rows of nodes belong to, and the path of each."""
+    """Tracks the tree (live, trash, snapshot, ...) and the path of successive node rows."""
 
     def __init__(self) -> None:
         self.trash_ids: list[int] = []
@@ -209,8 +210,8 @@ def _node_record(full: rows.FullNodeRow, trees: _Trees) -> dict[str, Any]:
         if value := getattr(full, field):
             common[field] = _FIELDS.get(field, ("", _same, _same))[1](value)
     if not row.replication:
-        shares = {"shares": row.version} if row.version else {}  # the directory line, from 1, whose entries it has
-        copies = {"copies": row.size} if row.size else {}  # likewise, whose entries are being copied to here
+        shares = {"shares": row.version} if row.version else {}  # shares the entries of this directory record (from 1)
+        copies = {"copies": row.size} if row.size else {}  # entries are being copied from this directory record
         return {"type": "directory", **common, **shares, **copies}
     _, found = extents.window(row.extents, row.size, 0, extents.count(row.extents))
     return {
@@ -223,19 +224,19 @@ def _node_record(full: rows.FullNodeRow, trees: _Trees) -> dict[str, Any]:
     }
 
 
-# --- lines to pieces
+# --- import: lines to checkpoint pieces ---------------------------------------------------------------
 
 
 def import_pieces(lines: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the pieces of an exported state; raise `StorageCorrupt` with the line that is wrong.
+    """Yield the checkpoint pieces of an export; raise `StorageCorrupt`, naming the invalid line.
 
-    Only a run to the end proves the lines: the trailer comes last.
+    The checksum is in the trailer, so the data is verified only once the iterator is exhausted.
     """
     yield from _Importer().run(lines)
 
 
 class _Importer:
-    """Reads lines in their order."""
+    """Converts export lines, in order, to checkpoint pieces."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
@@ -252,9 +253,9 @@ class _Importer:
         for number, line in enumerate(lines, 1):
             try:
                 if is_over:
-                    raise ValueError("there are lines after the end")
+                    raise ValueError("unexpected data after the trailer")
                 if len(line) > LINE_SIZE_MAX:
-                    raise ValueError(f"it is longer than {LINE_SIZE_MAX} bytes")
+                    raise ValueError(f"line is longer than {LINE_SIZE_MAX} bytes")
                 record = msgspec.json.decode(line)
                 if record["type"] == "end":
                     self._check_end(record, crc)
@@ -272,15 +273,15 @@ class _Importer:
                     yield from self._take(*self._row(record), len(line))
             except _DAMAGED as error:
                 text = f"{type(error).__name__}: {error}" if isinstance(error, KeyError) else str(error)
-                raise StorageCorrupt(f"line {number} of the export is damaged or not of one: {text}") from error
+                raise StorageCorrupt(f"line {number} of the export is invalid: {text}") from error
         if not is_over:
-            raise StorageCorrupt(f"the export ends after {number} lines without its last line; fetch it again")
+            raise StorageCorrupt(f"the export is truncated: no trailer after {number} lines; export or copy it again")
 
     def _check_end(self, record: dict[str, Any], crc: int) -> None:
         if record["counts"] != dict(self._counts):
-            raise ValueError(f"it counts {record['counts']}, there are {dict(self._counts)}")
+            raise ValueError(f"record count mismatch: expected {record['counts']}, found {dict(self._counts)}")
         if record["crc32c"] != f"{crc:08x}":
-            raise ValueError(f"the checksum of the lines before is {crc:08x}, {record['crc32c']} is expected")
+            raise ValueError(f"checksum mismatch: expected {record['crc32c']}, computed {crc:08x}")
 
     def _take(self, table: type[Any], row: rows.Row, size: int) -> Iterator[bytes]:
         if table is not self._table or self._size >= PIECE_SIZE or len(self._rows) >= _ROWS_MAX:
@@ -304,7 +305,7 @@ class _Importer:
             its = {field: _FIELDS.get(field, ("", _same, _same))[2](record[field]) for field in given}
             return rows.FullNodes, rows.FullNodeRow(node, **its)
         if record["type"] not in _TABLES:
-            raise ValueError(f"records of type {record['type']!r} are unknown; was it made by a newer version?")
+            raise ValueError(f"unknown record type {record['type']!r}; the export may be from a newer version")
         table, row_type = _TABLES[record["type"]]
         values = {}
         for field in _fields_of(row_type):
@@ -328,7 +329,7 @@ class _Importer:
             name = SEPARATION
         expected = self._trees.place(depth, name)
         if (record["tree"], path) != expected:
-            raise ValueError(f"{path!r} of tree {record['tree']!r} does not follow the line before")
+            raise ValueError(f"{path!r} in tree {record['tree']!r} is out of order")
         if record["type"] == "directory":
             shared = record.get("shares", 0)
             return rows.NodeRow(depth, name, record["inode"], record["mtime_ms"], shared, 0, copied)
@@ -354,27 +355,27 @@ class _Importer:
 
 def _start(record: dict[str, Any]) -> rows.Start:
     if record["type"] != "header" or record["format"] != FORMAT:
-        raise ValueError("it does not begin with the header of an export")
+        raise ValueError("missing export header")
     if record["version"] != FORMAT_VERSION:
-        raise ValueError(f"its format is version {record['version']}, {FORMAT_VERSION} is read here")
+        raise ValueError(f"unsupported export format version {record['version']}, expected {FORMAT_VERSION}")
     names = [field.name for field in msgspec.structs.fields(rows.Start) if field.required or field.name in record]
     level = record.get("level", LEVEL_FIRST)
     return rows.Start(**{name: level if name == "version" else record[name] for name in names})
 
 
 NOTHING = b"\x01"  # a log entry without commands
-FIRST_INDEX = 1000  # not 1: an empty master's log, which begins there, must not seem to agree with this one
+FIRST_INDEX = 1000  # not 1, so that the log of an empty master, which starts there, cannot match this log
 PREVIOUS: Entry = (NOTHING, FIRST_INDEX, 1)
-LAST: Entry = (NOTHING, FIRST_INDEX + 1, 1)  # the imported state stands for the log up to here
+LAST: Entry = (NOTHING, FIRST_INDEX + 1, 1)  # the imported state replaces the log up to this entry
 FOLDER = "raft"
 DRAFT = "raft.import"
 
 
 def load_export(lines: Iterable[bytes], source: str) -> MasterState:
-    """Return the state of an export, verified whole; raise `StorageCorrupt` that says what is wrong with it.
+    """Load and fully validate an export; raise `StorageCorrupt` if it is invalid.
 
-    Raise `VersionMismatch` when it comes from a cluster that has finished an upgrade which this program does not know.
-    It begins another life: chunks that were stored after the export are foreign to it, and not its to delete.
+    Raise `VersionMismatch` if its feature level is newer than this version supports. The returned state starts a new
+    cluster incarnation, so chunks stored after the export count as foreign and are not deleted.
     """
     state = MasterState()
     try:
@@ -387,21 +388,21 @@ def load_export(lines: Iterable[bytes], source: str) -> MasterState:
 
 
 def check_empty(data_dir: Path, name: str) -> None:
-    """Raise `AlreadyExists` unless a state may be put into this data directory."""
+    """Raise `AlreadyExists` unless the data directory is empty, apart from an unfinished import."""
     try:
         found = sorted(path.name for path in data_dir.iterdir() if path.name != DRAFT) if data_dir.exists() else []
     except OSError as error:
-        raise disk_error(error, data_dir, "looking into the data directory") from error
+        raise disk_error(error, data_dir, "listing the data directory") from error
     if found:
         raise AlreadyExists(
-            f"the data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}); an import "
-            "makes a new cluster: stop all masters and move every data_dir of theirs away first (keep "
-            "them!), then import again"
+            f"data directory {data_dir} of master {name} is not empty ({', '.join(found[:5])}); an import creates a "
+            "new cluster: stop all masters, move their data directories elsewhere (do not delete them), and import "
+            "again"
         )
 
 
 def install(state: MasterState, data_dir: Path, name: str) -> int:
-    """Write the state as the master's checkpoint, its journal and its marker; return the checkpoint's size in bytes."""
+    """Write the state as a master's checkpoint, journal and membership marker; return the checkpoint size in bytes."""
     check_empty(data_dir, name)
     draft = data_dir / DRAFT
     try:
@@ -426,7 +427,7 @@ def install(state: MasterState, data_dir: Path, name: str) -> int:
 
 def _write_journal(folder: Path, name: str) -> None:
     journal = Journal(folder, name=name, fsync=True)
-    journal.attach(lambda *_: None, lambda: None, lambda _: None)  # what was written is read back below
+    journal.attach(lambda *_: None, lambda: None, lambda _: None)  # no callbacks: the write is verified by reading back
     journal.set_vote(LAST[2], None)
     journal.append(*PREVIOUS)
     journal.append(*LAST)

@@ -1,8 +1,8 @@
-"""Small chunks in the masters' state: how they come in with their commits, and how they leave for chunk servers.
+"""Inline chunks: small chunks that arrive inside a commit and stay in the replicated state until they are moved out.
 
-The way out has an order that loses nothing, wherever it is interrupted: every server of a chain has the chunk on disk,
-and the chunk map knows that, before one command drops the bytes from the state. What an interrupted move has stored
-already is a replica like any other: its server reports it, and the next move counts it in.
+A move to chunk servers can be interrupted at any point without losing data: the command that drops the bytes from the
+state is proposed only after every server of the chain has the chunk on disk and the chunk map lists those replicas.
+Whatever an interrupted move has stored is an ordinary replica; its server reports it, and the next move reuses it.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from dfs.net.auth import ClusterKey, Rights, joint_handle, sign_token
 from dfs.net.messages import STORE_MANY_SIZE_MAX
 from dfs.net.parts import NewChunk, ReplicaReport
 
-KEPT_MAX: Final = MEMORY_MAX // 2  # bytes of memory up to which chunks stay in the state: the newest ones
-MOVED_AT_ONCE: Final = 1000  # chunks of one move: what it stores is in one command
-TRIES_MAX: Final = 3  # chains tried for a reader that waits
-PATIENCE: Final = 0.7  # of a reader's time, after which it is asked to come again
+KEPT_MAX: Final = MEMORY_MAX // 2  # the newest chunks stay inline up to this many bytes of memory
+MOVED_AT_ONCE: Final = 1000  # chunks per move; each move is recorded by one command
+TRIES_MAX: Final = 3  # chains to try while a reader is waiting
+PATIENCE: Final = 0.7  # fraction of a reader's timeout after which it is told to retry
 TOKEN_MS: Final = 60_000
 STORE_TIMEOUT_S: Final = 15.0  # for one server to store all chunks of a move
 
@@ -45,7 +45,7 @@ log = get_logger(__name__)
 
 
 class InlineChunks:
-    """The leader's way to bring small chunks in and out. Used from one loop only."""
+    """Accepts inline chunks and moves them to chunk servers, on the leader. Not thread-safe."""
 
     def __init__(
         self,
@@ -58,16 +58,16 @@ class InlineChunks:
     ) -> None:
         self._state, self._access, self._leadership, self._reports = state, access, leadership, reports
         self._key, self._clock = key, clock
-        self._turn = asyncio.Lock()  # two moves of one chunk would be in each other's way
+        self._turn = asyncio.Lock()  # concurrent moves of one chunk would conflict
         self._moving: set[asyncio.Task[None]] = set()
 
-    # --- in -------------------------------------------------------------------------------------------------
+    # --- accepting inline chunks ----------------------------------------------------------------------
 
     def with_handles(self, command: m.Mutation) -> m.Mutation:
-        """Return a client's command with handles for its inline chunks.
+        """Return a client's command with handles assigned to its inline chunks.
 
-        Bytes that the log must not have, because older masters read it or a checksum is wrong, are taken out: the state
-        refuses a chunk that is nowhere.
+        Content is stripped if it must not enter the log, because the feature level is too low or its checksum is wrong.
+        The state then rejects the chunk, since it has neither content nor replicas.
         """
         chunks: Sequence[NewChunk] = getattr(command, "chunks", ())
         if not any(chunk.content for chunk in chunks):
@@ -79,10 +79,10 @@ class InlineChunks:
             return replace(chunk, content=b"")
         return replace(chunk, handle=self._access.new_handle())
 
-    # --- to those who do not take them --------------------------------------------------------------------------
+    # --- clients without inline support ---------------------------------------------------------------
 
     async def told(self, ask: Callable[[], Awaitable[m.Message]], deadline: Deadline) -> m.Message:
-        """Return what `ask` says about files, with all chunks on servers: for a program that knows no inline ones."""
+        """Return the reply of `ask` for a client without inline support, first moving its chunks to chunk servers."""
         while True:
             reply = await ask()
             if not (handles := _inline_ones(reply)):
@@ -91,9 +91,9 @@ class InlineChunks:
             await self._move_now(handles, deadline)
 
     async def _move_now(self, handles: Collection[ChunkHandle], deadline: Deadline) -> None:
-        """Move chunks that a reader waits for; raise why that cannot be done.
+        """Move chunks that a reader is waiting for, and raise the error if the move fails.
 
-        A move that takes longer than the reader waits goes on: it asks again, and finds more of them on servers.
+        A move that outlasts the reader's timeout continues in the background, so each retry finds more chunks moved.
         """
         task = asyncio.get_running_loop().create_task(self._move_surely(handles))
         self._moving.add(task)
@@ -113,15 +113,16 @@ class InlineChunks:
 
     def _moved(self, task: asyncio.Task[None]) -> None:
         self._moving.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:  # its reader may have left
+        if not task.cancelled() and (error := task.exception()) is not None:  # the reader may have stopped waiting
             log.info("inline_chunks_not_moved", reason=str(error))
 
-    # --- out ------------------------------------------------------------------------------------------------
+    # --- moving to chunk servers ----------------------------------------------------------------------
 
     async def move(self, handles: Iterable[ChunkHandle], failed: set[ServerId] | None = None) -> int:
-        """Store inline chunks on chunk servers, but not on the `failed` ones, which get more; return how many left.
+        """Move inline chunks to chunk servers, and return how many were moved.
 
-        Raise `NotEnoughServers`, or as proposals do. A chunk that a server could not store stays as it is.
+        Servers in `failed` are avoided, and servers that fail are added to it. A chunk that any server could not store
+        stays inline. Raise `NotEnoughServers`, or the errors of `Leadership.propose`.
         """
         failed = set() if failed is None else failed
         waiting, count = iter(handles), 0
@@ -140,10 +141,10 @@ class InlineChunks:
         return groups
 
     async def _move_group(self, goal: int, handles: Sequence[ChunkHandle], failed: set[ServerId]) -> int:
-        """Store chunks on the servers of one chain, have the state know that, and only then drop their bytes from it.
+        """Store chunks on one chain, record the replicas in the chunk map, and only then drop the inline bytes.
 
-        What a server loses from here on is taken out of the map, as with all chunks, and the state judges by the map:
-        it keeps the bytes of a chunk that is not on the whole chain any more when the command comes.
+        A replica that is lost in between is removed from the map as usual. The state checks the map when it applies the
+        command, and keeps the bytes of any chunk that is no longer on the whole chain.
         """
         chain = self._access.chain(goal, failed)
         servers = tuple(server.server_id for server in chain)
@@ -168,16 +169,16 @@ class InlineChunks:
         return count
 
     def _is_on(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> bool:
-        """Whether the map names all of these servers for a chunk."""
+        """Return whether the chunk map lists all of `servers` for the chunk."""
         chunk = self._state.chunk(handle)
         return chunk is not None and all(server in chunk.servers for server in servers)
 
     async def _store(
         self, server: RegisteredServer, handles: Sequence[ChunkHandle], failed: set[ServerId]
     ) -> list[ReplicaReport]:
-        """Store chunks on one server, but for those that it is known to have; return all that it has on disk now.
+        """Store on one server the chunks that it lacks, and return all of `handles` that it now has on disk.
 
-        What the map says of a server that has not reported to this leader yet does not count.
+        The chunk map is trusted only if the server has sent this leader a full report.
         """
         is_sure = self._reports.is_confirmed(server.server_id)
         stored: list[ReplicaReport] = []
@@ -204,14 +205,14 @@ class InlineChunks:
         return stored
 
     def _messages(self, handles: Iterable[ChunkHandle]) -> Iterator[tuple[list[ReplicaReport], bytes]]:
-        """Yield what goes in one message each: chunks and their bytes, as they are when its turn comes."""
+        """Yield the chunks and payload of each `StoreMany` message, reading the state lazily."""
         chunks: list[ReplicaReport] = []
         contents: list[bytes] = []
         size = 0
         for handle in handles:
             chunk, content = self._state.chunk(handle), self._state.inline.get(handle)
             if chunk is None or not content:
-                continue  # its last file went meanwhile
+                continue  # deleted or moved in the meantime
             if size + len(content) > STORE_MANY_SIZE_MAX:
                 yield chunks, b"".join(contents)
                 chunks, contents, size = [], [], 0
@@ -229,12 +230,12 @@ class InlineChunks:
         content: bytes,
         deadline: Deadline,
     ) -> list[ReplicaReport]:
-        """Return which of these chunks a server has on disk now."""
+        """Send one `StoreMany` message, and return the chunks that the server now has on disk."""
         subject = joint_handle(chunk.handle for chunk in chunks)
         token = sign_token(self._key, subject, Rights.WRITE, self._clock.wall_ms() + TOKEN_MS)
         reply = await channel.call(m.StoreMany(tuple(chunks), token), deadline, payload=content)
         if not isinstance(reply, m.StoreManyReply) or reply.server_id != server.server_id:
-            raise ProtocolError(f"another chunk server than {server.name} answers at {server.address}")
+            raise ProtocolError(f"the chunk server at {server.address} is not {server.name}")
         here = set(reply.handles)
         return [chunk for chunk in chunks if chunk.handle in here]
 
@@ -251,7 +252,7 @@ def _inline_ones(reply: m.Message) -> list[ChunkHandle]:
 
 
 class InlineDuty:
-    """Store the oldest inline chunks on chunk servers while they take more memory than is meant for the newest."""
+    """Moves the oldest inline chunks to chunk servers while inline chunks use more than `KEPT_MAX` bytes."""
 
     name = "inline"
     interval_s = 1.0
@@ -263,4 +264,4 @@ class InlineDuty:
         while self._state.inline.memory_size > KEPT_MAX:
             oldest = [handle for handle, _ in islice(self._state.inline.items(), MOVED_AT_ONCE)]
             if not await self._chunks.move(oldest):
-                return  # the next turn tries other servers
+                return  # the next run tries other servers

@@ -1,4 +1,4 @@
-"""Who leads, and what is done only by the leader: proposals, read barriers, and the refusal of everybody else."""
+"""Leader-only operations: proposals, read barriers and leadership transfer, and the redirects that followers return."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from dfs.master.state.commands import encode_command
 from dfs.net.messages import ErrorReply, Message
 from dfs.raft.replicated_log import LogStatus, ReplicatedLog, Waiter
 
-PROPOSE_TIMEOUT_S = 10.0  # a majority on slow disks answers well before; the client resends after OutcomeUnknown
+PROPOSE_TIMEOUT_S = 10.0  # ample for a quorum on slow disks; the client retries after OutcomeUnknown
 BARRIER_TIMEOUT_S = 5.0
 HAND_OVER_TIMEOUT_S = 5.0
-DUTY_TIMEOUT_S = 10.0  # for the leader's own commands
-LEAP_MAX_MS = 3_600_000  # by which a master takes the state's clock ahead before others have confirmed its own
-SLOWED = 0.5  # speed of a state's clock that is ahead of the time of day, until that has caught up
-SLOWED_STEP_MAX_S = 10.0  # of it at once: a leader looks at it more often
+DUTY_TIMEOUT_S = 10.0  # for commands that the leader itself issues
+LEAP_MAX_MS = 3_600_000  # largest forward jump of the state clock before other nodes have confirmed the local clock
+SLOWED = 0.5  # rate of the state clock while it is ahead of wall-clock time
+SLOWED_STEP_MAX_S = 10.0  # most elapsed time counted per reading; an active leader reads the clock more often
 
 log = get_logger(__name__)
 
 
 class Leadership:
-    """This master's way to the replicated log."""
+    """This master's interface to the replicated log."""
 
     def __init__(
         self, log: ReplicatedLog, config: ClusterConfig, name: str, clock: ClusterClock, state_ms: Callable[[], int]
@@ -33,7 +33,7 @@ class Leadership:
         """`state_ms` returns the clock of the replicated state."""
         self._log, self._state_ms = log, state_ms
         self.config, self.name, self.clock = config, name, clock
-        self._slowed = 0.0, 0.0  # when the state's clock was found ahead last, and what it was to show then
+        self._slowed = 0.0, 0.0  # monotonic time and value of the last reading while the state clock was ahead
 
     @property
     def is_leader(self) -> bool:
@@ -43,46 +43,47 @@ class Leadership:
         return self._log.status()
 
     def require(self) -> None:
-        """Raise `NotLeader` or `NoQuorum` unless this master believes that it leads (no proof: see `barrier`)."""
+        """Raise `NotLeader` or `NoQuorum` unless this master believes it is the leader. Only `barrier` confirms it."""
         if not self._log.is_leader:
             raise self.refusal()
 
     def refusal(self) -> DfsError:
-        """Return the error that sends a caller to the leader, or says which masters are needed to have one."""
+        """Return the error that redirects a caller to the leader, or that explains why there is no leader."""
         status, config = self._log.status(), self.config
-        known = None if status.role == "candidate" else status.leader  # a candidate has given its last leader up
+        known = None if status.role == "candidate" else status.leader  # a candidate's last known leader is stale
         leader = next((m for m in config.masters if m.name == known and m.name != self.name), None)
         if leader is not None:
             return NotLeader(
-                f"master {self.name} does not lead; ask master {leader.name} at {leader.address}", leader=leader.address
+                f"master {self.name} is not the leader; the leader is master {leader.name} at {leader.address}",
+                leader=leader.address,
             )
         others = ", ".join(f"{master.name} ({master.address})" for master in config.masters if master.name != self.name)
         count, where = len(config.masters), f"master {self.name} ({status.role}, term {status.term})"
         return NoQuorum(
-            f"cluster {config.name} has no leader at this moment: {where} follows none; {count // 2 + 1} of the {count}"
-            " masters must run and reach each other; try again, and if it stays so, check the others: "
-            f"{others or 'there are none'}"
+            f"cluster {config.name} has no leader according to {where}; {count // 2 + 1} of the {count} masters must "
+            "be running and able to reach each other; retry, and if the error persists, check the other masters: "
+            f"{others or 'none configured'}"
         )
 
     def is_within(self, age_s: float) -> bool:
-        """Whether the local state is provably at most `age_s` old, whoever leads."""
+        """Return whether the local state is guaranteed to be at most `age_s` seconds stale. Works on any master."""
         staleness_s = self._log.staleness_s()
         return staleness_s is not None and staleness_s <= age_s
 
     async def hand_over(self, target: str, deadline: Deadline) -> None:
-        """Let the master `target` lead; raise as `ReplicatedLog.hand_over` does."""
+        """Transfer leadership to master `target`; raise the errors of `ReplicatedLog.hand_over`."""
         known = [master.name for master in self.config.masters]
         if target not in known:
             raise InvalidArgument(f"cluster {self.config.name} has no master {target!r}; it has {', '.join(known)}")
         try:
-            await self._log.hand_over(target, min(deadline.check("handing over the leadership"), HAND_OVER_TIMEOUT_S))
+            await self._log.hand_over(target, min(deadline.check("transferring leadership"), HAND_OVER_TIMEOUT_S))
         except NotLeader:
             raise self.refusal() from None
 
     async def retire(self, deadline: Deadline) -> None:
-        """Give the leadership away, if this master has it, to the first other one that can take it; for its stop.
+        """Before shutdown, transfer leadership to the first other master that can take it.
 
-        Callers are sent to the successor while this master still answers: none waits for an election.
+        This master keeps redirecting clients to its successor, so no client has to wait for an election.
         """
         for other in self.config.masters:
             if other.name == self.name or not self._log.is_leader or deadline.has_passed:
@@ -94,14 +95,14 @@ class Leadership:
                 log.info("master_cannot_take_over", other=other.name, code=error.code, reason=error.message)
 
     async def barrier(self, deadline: Deadline) -> None:
-        """Return when the local state may be read on behalf of a client; the caller reads it without awaiting."""
+        """Wait until a linearizable read of the local state is safe. The caller must then read without awaiting."""
         try:
             await self._log.read_barrier(min(deadline.check("waiting for the masters"), BARRIER_TIMEOUT_S))
         except NotLeader:
             raise self.refusal() from None
 
     def now_ms(self) -> int:
-        """Return the time of a command. The state's clock never goes back, and trash and sessions expire by it."""
+        """Return the timestamp for a new command. It sets the state clock, which never goes back and drives expiry."""
         now_ms, state_ms = self.clock.wall_ms(), self._state_ms()
         if now_ms < state_ms:
             return self._slowed_ms(state_ms)
@@ -110,10 +111,10 @@ class Leadership:
         return state_ms if state_ms and now_ms - state_ms > LEAP_MAX_MS else now_ms
 
     def _slowed_ms(self, state_ms: int) -> int:
-        """Return the time while the state's clock is ahead, because wrong clocks were a majority once.
+        """Return a slowly advancing timestamp while the state clock is ahead of wall-clock time.
 
-        Were it to stand still, no garbage, trash or session would go until the time of day has caught up: maybe for
-        years.
+        This happens after a majority of clocks was wrong. If the state clock simply stopped, no garbage, trash or
+        session would expire until wall-clock time caught up, which could take years.
         """
         now_s, (last_s, last_ms) = self.clock.monotonic(), self._slowed
         passed_ms = 1000 * min(now_s - last_s, SLOWED_STEP_MAX_S)
@@ -121,9 +122,9 @@ class Leadership:
         return int(self._slowed[1])
 
     async def propose(self, command: Message, deadline: Deadline) -> Message:
-        """Return the state machine's reply, which may be an `ErrorReply`. Raise as `ReplicatedLog.propose` does."""
+        """Propose a command and return its reply, possibly an `ErrorReply`. Raises like `ReplicatedLog.propose`."""
         self.require()
-        budget_s = min(deadline.check("handing the call to the masters"), PROPOSE_TIMEOUT_S)
+        budget_s = min(deadline.check("submitting the request to the masters"), PROPOSE_TIMEOUT_S)
         try:
             reply = await self._log.propose(encode_command(self.now_ms(), command), budget_s)
         except NotLeader:
@@ -133,30 +134,30 @@ class Leadership:
         return reply
 
     def prove(self, waiter: Waiter) -> None:
-        """Tell `waiter` when the local state may be read on behalf of a client, or how that failed (see `failure`)."""
+        """Notify `waiter` when a linearizable read is safe (ReadIndex), or of the error (see `failure`)."""
         try:
             self._log.prove(waiter)
         except NotLeader:
             raise self.refusal() from None
 
     def submit(self, command: Message, waiter: Waiter) -> None:
-        """Tell `waiter` the state machine's reply, or how that failed (see `failure`)."""
+        """Propose a command, and notify `waiter` of the state machine's reply or of the error (see `failure`)."""
         try:
             self._log.submit(encode_command(self.now_ms(), command), waiter)
         except NotLeader:
             raise self.refusal() from None
 
     def failure(self, error: DfsError) -> DfsError:
-        """Return what a caller is to hear of an error that the log has told."""
+        """Translate an error from the replicated log into the error for the client."""
         return self.refusal() if isinstance(error, NotLeader) else error
 
     @staticmethod
     def no_reply(command: Message, result: object) -> InternalError:
-        """Return the error about a state machine that answers a command with something else than a message."""
+        """Return the error for a state machine result that is not a message."""
         return InternalError(f"the state machine answered {type(command).__name__} with {type(result).__name__}")
 
     async def propose_or_raise(self, command: Message) -> Message:
-        """Carry out one of the leader's own commands; an `ErrorReply` is raised as its error."""
+        """Propose one of the leader's own commands; raise the error if the reply is an `ErrorReply`."""
         reply = await self.propose(command, Deadline.after(DUTY_TIMEOUT_S))
         if isinstance(reply, ErrorReply):
             raise reply.error()

@@ -1,4 +1,4 @@
-"""What a master counts while it works. The library that shows it is loaded only where there is a metrics port."""
+"""A master's runtime counters. They do not need the metrics library, which is loaded only for a metrics port."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from typing import Final
 
 from dfs.metrics import Times, TimesByLabel, Totals
 
-LAG_INTERVAL_S: Final = 0.1  # between two looks at how late the loop is
+LAG_INTERVAL_S: Final = 0.1  # sampling interval for event loop lag
 
 
 class MasterMeter:
-    """What is counted as it happens; all of it from the master's loop."""
+    """Request and event loop statistics, updated only from the master's event loop."""
 
     def __init__(self) -> None:
         self.requests = TimesByLabel()  # by message
         self.errors = Totals()  # by code
         self.in_progress: dict[str, int] = {}  # by message
         self.loop_lag = Times()
-        self.leaderships = 0  # how often this master began to lead
+        self.leaderships = 0  # number of times this master became the leader
 
     def begin(self, name: str) -> float:
-        """Count a request that is begun; return the moment for `end`."""
+        """Count a request as in progress, and return the start time to pass to `end`."""
         self.in_progress[name] = self.in_progress.get(name, 0) + 1
         return time.perf_counter()
 
@@ -33,7 +33,7 @@ class MasterMeter:
             self.errors.add(error_code)
 
     async def watch_loop(self) -> None:
-        """Measure for ever how late the loop wakes a task that has slept."""
+        """Measure event loop lag, as the delay in waking from a sleep, until cancelled."""
         while True:
             begun_s = time.perf_counter()
             await asyncio.sleep(LAG_INTERVAL_S)

@@ -1,7 +1,8 @@
-"""Reads and changes that wait for the replicated log, and are answered in the very step in which their wait ends.
+"""Reads and mutations that wait for the replicated log and are answered from its completion callback.
 
-A read waits for a proof of the leadership, a change until it is applied. Neither costs a task or a timer: the log ends
-each wait in time, and shares one proof among all reads that came before it was begun.
+A read waits for a leadership confirmation (ReadIndex), and a mutation waits until it is applied. Neither needs an
+asyncio task or a timer: the log enforces the deadlines, and one confirmation serves all reads that arrived before it
+started.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ from dfs.net.aio_server import DirectFuture, ShortWay, internal_error
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch
 from dfs.paths import split
 
-SEAL_GRACE_S = 1.0  # past the deadline of a change the sealing for its sake is given up
-FAULT_SHOWN_MAX = 900  # last characters of a traceback in the log
+SEAL_GRACE_S = 1.0  # how long sealing for a mutation may continue past the mutation's deadline
+FAULT_SHOWN_MAX = 900  # log only this many trailing characters of a traceback
 _PATH_FIELDS = ("path", "source", "target")
 
 log = get_logger(__name__)
 
 
 class Pending(DirectFuture):
-    """The answer to a message that was asked for. The log tells `on_end` the result or the error of the wait."""
+    """The future reply to a request. The log calls `ended`, which passes the result or error to `on_end`."""
 
     __slots__ = ("_on_end", "begun_s", "deadline", "deadline_s", "message")
 
@@ -49,35 +50,35 @@ class Pending(DirectFuture):
 
 
 class ProposalQueue:
-    """Used from one loop only."""
+    """Submits client mutations to the replicated log, sealing open tails when required. Not thread-safe."""
 
     def __init__(self, leadership: Leadership, tails: TailCoordinator, state: MasterState, meter: MasterMeter) -> None:
         self._leadership, self._tails, self._state, self._meter = leadership, tails, state, meter
         self._sealing: set[asyncio.Task[None]] = set()
 
     def wait(self, command: Mutation, deadline: Deadline) -> DirectFuture:
-        """Return what the state will say to `command` once it is replicated and applied."""
+        """Submit `command`, and return a future for the state machine's reply."""
         change = Pending(command, deadline, self._meter.begin(type(command).__name__), self._ended)
         try:
             self._state.require_level(command)
-            if command.call.sequence > 1:  # the first call of a session makes it, even when it fails: it must be logged
+            if command.call.sequence > 1:  # a session's first call creates it, so it must be logged even if invalid
                 for field in _PATH_FIELDS:
                     if (path := getattr(command, field, None)) is not None:
                         split(path)
             now_s = time.monotonic()
             if deadline.at_s <= now_s:
-                deadline.check("handing the call to the masters")
+                deadline.check("submitting the request to the masters")
             change.deadline_s = min(deadline.at_s, now_s + PROPOSE_TIMEOUT_S)
             if self._would_be_undone(command):
                 self._seal_soon(change)
             else:
                 self._leadership.submit(command, change)
-        except Exception as error:  # noqa: BLE001 - refused, or a bug: the server of the port tells them apart
+        except Exception as error:  # noqa: BLE001 - the RPC server distinguishes rejections from bugs
             self._fail(change, error)
         return change
 
     def _ended(self, change: Pending, result: Any, error: DfsError | None) -> None:
-        """Hear from the log how the wait of a change has ended."""
+        """Handle the log's result for a mutation."""
         if error is not None:
             self._fail(change, self._leadership.failure(error))
         elif is_tail_open(result):
@@ -86,12 +87,12 @@ class ProposalQueue:
             self._give(change, result)
 
     def _would_be_undone(self, command: Mutation) -> bool:
-        """Whether a file is to get a time while records are appended to it: their seal would bring another one.
+        """Return whether the command sets the mtime of a file with an open tail, which sealing would overwrite.
 
-        The state lets it happen, as that of the first release does.
+        The state machine accepts such a command, as it does in format 1, so the leader has to seal first.
         """
         if isinstance(command, Touch) and command.mtime_ms:
-            with contextlib.suppress(DfsError):  # which the state will answer with
+            with contextlib.suppress(DfsError):  # the state machine will return the same error
                 return self._state.tails.at(self._state.followed(command).path) is not None
         return False
 
@@ -101,12 +102,12 @@ class ProposalQueue:
         task.add_done_callback(self._sealing.discard)
 
     async def _seal(self, change: Pending) -> None:
-        """Make way for a change that open tails keep from happening."""
+        """Seal the open tails that block a mutation, then propose it."""
         try:
             async with asyncio.timeout(change.deadline.remaining_s() + SEAL_GRACE_S):
                 reply = await self._tails.propose_sealed(change.message, change.deadline)
         except TimeoutError:
-            self._fail(change, DeadlineExceeded("the deadline passed while open tails were sealed; try again"))
+            self._fail(change, DeadlineExceeded("timed out while sealing open tails; try again"))
         except Exception as error:  # noqa: BLE001 - as above
             self._fail(change, error)
         else:
@@ -130,14 +131,14 @@ class ProposalQueue:
         change.fail(error)
 
 
-Read = Callable[[Any], Message]  # takes the answer to a message from the state, at once; raises DfsError
+Read = Callable[[Any], Message]  # computes a reply from the state without blocking; raises DfsError
 
 
 class _PlainRead:
-    """A read on its short way, which waits for the proof of the leadership and answers its caller itself."""
+    """A fast-path read, which waits for the leadership confirmation and replies without a future."""
 
     __slots__ = ("_answer", "_begun_s", "_message", "_queue", "_read", "deadline_s")
-    is_known = False  # nobody gives it up
+    is_known = False  # never cancelled
 
     def __init__(
         self, queue: ReadIndexQueue, message: Any, read: Read, answer: Callable[[Message], None], wait_s: float
@@ -154,7 +155,7 @@ class _PlainRead:
             reply = self._read(queue.followed(self._message))
         except DfsError as failure:
             reply = ErrorReply.of(failure)
-        except Exception:  # a bug: whoever asked must hear of it, too
+        except Exception:  # a bug, but the client still needs a reply
             log.exception("request_failed", request=name)
             reply = internal_error(name)
         queue.meter.end(name, self._begun_s, reply.code if isinstance(reply, ErrorReply) else "")
@@ -162,16 +163,16 @@ class _PlainRead:
 
 
 class ReadIndexQueue:
-    """Used from one loop only."""
+    """Serves linearizable reads after a ReadIndex leadership confirmation. Not thread-safe."""
 
     def __init__(self, leadership: Leadership, meter: MasterMeter, followed: Callable[[Message], Message]) -> None:
-        """`followed`: puts the paths into a message that its paths lead to."""
+        """`followed` returns a message with the symlinks in its paths resolved."""
         self.leadership, self.meter, self.followed = leadership, meter, followed
 
     def wait(self, message: Message, read: Read, deadline: Deadline) -> DirectFuture:
-        """Return what `read` will say to `message` once the state holds all that was acknowledged before this call.
+        """Return a future for `read(message)`, evaluated once the state includes all writes acknowledged so far.
 
-        A message that allows an age (`stale_ms`) is answered at once where the state is provably not older.
+        A message with `stale_ms` is answered immediately if the local state is guaranteed to be that fresh.
         """
 
         def end(waiting: Pending, _result: Any, error: Exception | None) -> None:
@@ -181,7 +182,7 @@ class ReadIndexQueue:
         age_ms = getattr(message, "stale_ms", 0)
         try:
             if age_ms < 0:
-                raise InvalidArgument(f"an age of {age_ms} ms cannot be allowed: it is in the future")
+                raise InvalidArgument(f"stale_ms must not be negative, got {age_ms}")
             if age_ms and self.leadership.is_within(age_ms / 1000):
                 self._end(waiting, read, None)
             else:
@@ -190,13 +191,15 @@ class ReadIndexQueue:
                     deadline.check("waiting for the masters")
                 waiting.deadline_s = min(deadline.at_s, now_s + BARRIER_TIMEOUT_S)
                 self.leadership.prove(waiting)
-        except Exception as error:  # noqa: BLE001 - refused, or a bug: the server of the port tells them apart
+        except Exception as error:  # noqa: BLE001 - the RPC server distinguishes rejections from bugs
             self._end(waiting, read, error)
         return waiting
 
     def short_way(self, kind: type[Message], read: Read, is_plain: Callable[[Any], bool]) -> ShortWay:
-        """Return what does the same as `wait` for the plain messages of a `kind`, with as little code as can be
-        (dfs.net.aio_server). One that allows an age is not plain."""
+        """Return a fast-path handler (see dfs.net.aio_server) that is equivalent to `wait` for messages of `kind`.
+
+        The handler declines messages for which `is_plain` is false, such as those that allow stale reads.
+        """
         decode = msgspec.msgpack.Decoder(kind).decode
 
         def take(header: bytes, wait_s: float, answer: Callable[[Message], None]) -> bool:
@@ -216,7 +219,7 @@ class ReadIndexQueue:
         return take
 
     def _end(self, waiting: Pending, read: Read, error: Exception | None) -> None:
-        """End the wait of a read: its proof has come, or failed."""
+        """Complete a read after the leadership confirmation has succeeded or failed."""
         code, reply = "", None
         if error is None:
             try:

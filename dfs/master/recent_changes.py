@@ -1,7 +1,7 @@
-"""What clients changed lately, for those who keep names and attributes and want to hear of it at once.
+"""A feed of recently changed paths, which clients use to invalidate cached names and attributes.
 
-It is no part of the replicated state: each master notes what it applies, and only while somebody asks. Whoever follows
-another master than before, or was away for too long, is told that there is a gap.
+The feed is not replicated. Each master records the commands that it applies, and only while a client is subscribed. A
+client that switches to another master, or falls too far behind, is told that there is a gap.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from dfs.master.state.commands import BeginTail, CommitTail
 from dfs.net import messages as m
 from dfs.paths import ROOT, SNAPSHOTS, join
 
-CHANGES_MAX: Final = 100_000  # kept, some 200 bytes each
-PATHS_MAX: Final = 10_000  # told at once; more are a gap
-FOLLOWED_S: Final = 10.0  # since somebody asked; then nothing is noted any more
-GATHER_S: Final = 0.005  # after the first change that is told, for others that come with it
+CHANGES_MAX: Final = 100_000  # changes retained, about 200 bytes each
+PATHS_MAX: Final = 10_000  # per reply; more are reported as a gap
+FOLLOWED_S: Final = 10.0  # recording stops this long after the last poll
+GATHER_S: Final = 0.005  # delay after the first change, so that related changes share one reply
 NOBODY: Final = SessionId(b"")
 
 
 def changed_paths(command: m.Message) -> tuple[str, ...] | None:
-    """Return where a command changed names, attributes or contents; None: anywhere."""
+    """Return the paths whose names, attributes or contents a command changed, or None if any path may have changed."""
     match command:
         case m.Rename(source=source, target=target):
             return source, target
@@ -48,18 +48,18 @@ def changed_paths(command: m.Message) -> tuple[str, ...] | None:
 
 
 class RecentChanges:
-    """Used from one loop only."""
+    """Records changed paths and answers `FollowChanges` long polls. Not thread-safe."""
 
     def __init__(self, feed: int, leadership: Leadership, clock: Clock) -> None:
-        """`feed` is another number for each process."""
+        """`feed` identifies this feed and must be unique to the process."""
         self._feed, self._leadership, self._clock = feed, leadership, clock
-        self._last = 0  # number of the last change
-        self._kept: deque[tuple[SessionId, tuple[str, ...]]] = deque(maxlen=CHANGES_MAX)  # the last ones
+        self._last = 0  # sequence number of the last change
+        self._kept: deque[tuple[SessionId, tuple[str, ...]]] = deque(maxlen=CHANGES_MAX)  # newest last
         self._asked_s = -FOLLOWED_S
         self._waiting: dict[asyncio.Event, SessionId] = {}
 
     def note(self, command: m.Message | None) -> None:
-        """Hear of a command that was applied; None: the whole state is another one."""
+        """Record an applied command. None means that the whole state was replaced."""
         paths, session = None if command is None else changed_paths(command), NOBODY
         if paths is None:
             self._last += 1
@@ -78,7 +78,7 @@ class RecentChanges:
                 event.set()
 
     async def follow(self, message: m.FollowChanges, deadline: Deadline) -> m.FollowChangesReply:
-        """Return what others changed since the last time, as soon as there is something; raise unless this leads."""
+        """Wait for changes by other sessions since the client's last poll, and return them. Leader only."""
         self._leadership.require()
         self._asked_s = self._clock.monotonic()
         if self._news(message) == ():
@@ -89,7 +89,7 @@ class RecentChanges:
         return m.FollowChangesReply(self._feed, self._last, news or (), news is None)
 
     async def _wait(self, message: m.FollowChanges, deadline: Deadline) -> None:
-        """Return when somebody else than who asks has changed something, or the time is over."""
+        """Wait until another session changes something or the poll times out."""
         event = asyncio.Event()
         self._waiting[event] = message.session
         try:
@@ -102,7 +102,7 @@ class RecentChanges:
             del self._waiting[event]
 
     def _news(self, message: m.FollowChanges) -> tuple[str, ...] | None:
-        """Return what others than who asks have changed since; None: not all of it is known."""
+        """Return the paths that other sessions changed after `message.after`, or None if there is a gap."""
         count = self._last - message.after
         if message.feed != self._feed or not 0 <= count <= len(self._kept):
             return None

@@ -1,9 +1,9 @@
-"""The leader's conversation with chunk servers: registrations, heartbeats, full reports, and the orders in the answers.
+"""The leader's side of the chunk server protocol: registrations, heartbeats, full reports, and orders in the replies.
 
-A heartbeat takes one way: its changes go into the chunk map, then into the orders that they end, and the answer takes
-what is due from the order books (dfs.master.healing). The judgements are pure: dfs.master.chunk_report.
+The changes in a heartbeat are first applied to the chunk map and then complete any matching orders. The reply carries
+the orders that are due (dfs.master.healing). Replicas are classified by pure code in dfs.master.chunk_report.
 
-All of this is soft state of one leadership: a new leader asks every server to register and report again.
+All state here is soft and lasts for one leadership term: a new leader asks every server to register and report again.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.parts import CopyReplica, DeleteReplica, ReplicaReport
 
-SLICE_S = 0.005  # work on the loop between two breaths: below what a waiting call notices
-SLICE_STEPS = 512  # handles looked up between two looks at the clock: about half a millisecond
-JUDGED_PER_SLICE = 500  # reported replicas between two breaths: about 2 ms
-CHANGES_PER_COMMAND = 1000  # corrections in one log entry: its apply stays short
-REPORT_EVERY_S = 3600.0  # between full reports: what was young has become an orphan, what was missed is found
-UNCLAIMED = (Verdict.YOUNG, Verdict.GIVEN_UP, Verdict.ORPHAN)  # what is on a disk, and in no file
-NO_PAGE = -1  # what heartbeats tell stands on no page of a report
-COPIES_LOW = 128  # orders to copy of a server below which more are planned before its heartbeat is answered
-NAME_SIZE_MAX = 64  # characters of a server's name and rack
+SLICE_S = 0.005  # work between two yields to the event loop; short enough not to delay requests noticeably
+SLICE_STEPS = 512  # handle lookups between two clock checks: about 0.5 ms
+JUDGED_PER_SLICE = 500  # replicas classified between two yields to the event loop: about 2 ms
+CHANGES_PER_COMMAND = 1000  # chunk map corrections per log entry, so that applying it is quick
+REPORT_EVERY_S = 3600.0  # interval between full reports, which find new orphans and any missed changes
+UNCLAIMED = (Verdict.YOUNG, Verdict.GIVEN_UP, Verdict.ORPHAN)  # on disk, but not part of any file
+NO_PAGE = -1  # pseudo page number for replicas reported in heartbeats
+COPIES_LOW = 128  # if a server has fewer copy orders, plan more before replying to its heartbeat
+NAME_SIZE_MAX = 64  # maximum characters in a server name or rack name
 
 log = get_logger(__name__)
 ItemT = TypeVar("ItemT")
 
 
 class ServerDialog:
-    """The leader's conversation with one incarnation of one chunk server."""
+    """The leader's soft state for one incarnation of one chunk server."""
 
     def __init__(self) -> None:
         self.book = DeleteOrders()
@@ -63,30 +63,30 @@ class ServerDialog:
         self.needs_report = True
         self.reported_s = 0.0  # when its last full report was complete
         self.intake: ReportIntake | None = None
-        self.missing: deque[ChunkHandle] = deque()  # in the map, not in its last report
-        self.heartbeats_awaited = 0  # before `missing` may be believed
-        self.was_compared = False  # the map with a full report
+        self.missing: deque[ChunkHandle] = deque()  # in the chunk map, but not in the last report
+        self.heartbeats_awaited = 0  # before `missing` can be trusted
+        self.was_compared = False  # a full report has been compared with the chunk map
         self.tally = ReportTally()
 
     def must_report(self, now_s: float) -> bool:
-        """Whether to ask for a full report: one is due, and none is on its way."""
+        """Return whether a full report is due and none is in progress."""
         is_coming = self.intake is not None and now_s - self.intake.heard_s < STALLED_AFTER_S
         is_due = self.needs_report or now_s - self.reported_s > REPORT_EVERY_S
         return is_due and not is_coming
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether a full report of it was taken in, and what it proved missing is out of the map."""
+        """Whether a full report was processed and the replicas that it lacked were removed from the chunk map."""
         return not self.needs_report and self.is_settled
 
     @property
     def is_settled(self) -> bool:
-        """Whether no report is being taken in, compared or carried out."""
+        """Whether no report is being received, compared or applied."""
         return self.intake is None and not self.missing
 
 
 class Reports:
-    """Takes in what chunk servers say. Call `reset` when leadership begins or ends."""
+    """Processes registrations, heartbeats and reports. Call `reset` when leadership begins or ends."""
 
     def __init__(
         self, state: MasterState, view: ClusterView, leadership: Leadership, healing: Healing, key: ClusterKey
@@ -95,8 +95,8 @@ class Reports:
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
         self._dialogs: dict[ServerId, ServerDialog] = {}
         self.unclaimed = view.unclaimed
-        self._claimed: dict[ChunkHandle, float] = {}  # of these, what was found in files, and when
-        self._is_young = True  # not all servers have told this leader what they hold
+        self._claimed: dict[ChunkHandle, float] = {}  # unclaimed chunk -> when it was first seen committed
+        self._is_young = True  # some server has not yet sent this leader a full report
 
     def reset(self) -> None:
         self._dialogs.clear()
@@ -104,10 +104,11 @@ class Reports:
         self._is_young = True
 
     def note_change(self, command: m.Message | None) -> None:
-        """Hear of a command that was applied.
+        """Track the chunks of an applied commit while the leader is new.
 
-        A server may have lost a chunk under the leader before, and have told this one all that it holds before a commit
-        names it. As long as others have not told of that chunk yet, nothing else would bring it to mind.
+        A server may have lost a chunk under the previous leader, and sent this leader its full report before the commit
+        listed it as a replica. Unless another server has already reported the chunk, nothing else would detect the
+        loss.
         """
         if self._is_young and self._leadership.is_leader:
             for chunk in getattr(command, "chunks", ()):
@@ -118,11 +119,11 @@ class Reports:
         return {server_id: dialog.book for server_id, dialog in self._dialogs.items()}
 
     def confirmed(self) -> frozenset[ServerId]:
-        """Return the servers of which this leader knows for sure what they hold."""
+        """Return the servers whose replicas this leader has verified against a full report."""
         return frozenset(server_id for server_id in self._dialogs if self.is_confirmed(server_id))
 
     def unexplored(self) -> frozenset[ServerId]:
-        """Return the servers that may not hold what the map says: they have just begun, maybe without a disk."""
+        """Return the servers whose replicas may differ from the chunk map, e.g. after a restart with a disk missing."""
         dialogs = self._dialogs.items()
         return frozenset(server_id for server_id, it in dialogs if it.missing or not it.was_compared)
 
@@ -131,33 +132,33 @@ class Reports:
         return dialog is not None and dialog.is_confirmed
 
     def forget(self, server_id: ServerId) -> None:
-        """Drop the dialog of a server that was taken out of the registry."""
+        """Drop all soft state of a server that was removed from the registry."""
         self._dialogs.pop(server_id, None)
         self.unclaimed.drop_server(server_id)
         self._healing.forget_server(server_id)
 
     @property
     def stray_count(self) -> int:
-        """How many replicas the servers hold that were stored under another state than this one."""
+        """The number of replicas that were stored under a different master state."""
         return sum(dialog.tally.stray_count for dialog in self._dialogs.values())
 
     # --- registration -------------------------------------------------------------------------------
 
     async def register(self, message: m.RegisterServer, deadline: Deadline) -> m.RegisterServerReply:
-        """Take a chunk server in; raise `InvalidArgument` for nonsense and for the twin of a live server."""
+        """Register a chunk server; raise `InvalidArgument` if the request is invalid or a live server has its ID."""
         self._leadership.require()
         _check_registration(message)
         self._refuse_twin(message)
         known = self._state.server(message.server_id)
         wanted = (message.name, message.address, message.rack)
         if known is None or (known.name, known.address, known.rack) != wanted:
-            await self._leadership.barrier(deadline)  # a deposed leader must not answer from an old registry
+            await self._leadership.barrier(deadline)  # a deposed leader must not answer from a stale registry
             await self._leadership.propose_or_raise(PutServer(message.server_id, *wanted))
-            self._leadership.require()  # leadership may have moved meanwhile, and with it the soft view
+            self._leadership.require()  # leadership may have changed during the proposal, which resets the view
             try:
                 self._refuse_twin(message)
             except InvalidArgument:
-                if known is not None:  # the original came while this was on its way: the registry names it again
+                if known is not None:  # the original registered during the proposal: restore its registry entry
                     await self._leadership.propose_or_raise(
                         PutServer(known.server_id, known.name, known.address, known.rack)
                     )
@@ -178,21 +179,21 @@ class Reports:
             return
         log.error("server_twin_refused", server=message.name, address=message.address, runs_at=twin.address)
         raise InvalidArgument(
-            f"chunk server {message.name} at {message.address} has the id {id_text(message.server_id)} of a server that"
-            f" is alive at {twin.address}: a data directory was copied, or one server was started twice. Stop one of"
-            " them; a copied data directory must be emptied before it can serve"
+            f"chunk server {message.name} at {message.address} has the same ID ({id_text(message.server_id)}) as the "
+            f"live server at {twin.address}: a data directory was copied, or one server was started twice. Stop one "
+            "of them; a copied data directory must be emptied before it can be used"
         )
 
     # --- heartbeats -----------------------------------------------------------------------------------
 
     async def heartbeat(self, message: m.Heartbeat) -> m.HeartbeatReply:
-        """Take a heartbeat in, carry its changes into the map, and answer with orders."""
+        """Apply a heartbeat's changes to the chunk map, and reply with the orders that are due."""
         self._leadership.require()
         _check_heartbeat(message)
         server_id, now_s = message.server_id, self._clock.monotonic()
         self._clock.note(server_id, message.clock_ms)
         dialog = self._dialogs.get(server_id)
-        is_forgotten = self._state.server(server_id) is None  # it may have come back in the midst of that
+        is_forgotten = self._state.server(server_id) is None  # it may have reconnected while being removed
         if dialog is None or is_forgotten or not self._view.heard(message, now_s):
             return m.HeartbeatReply(
                 must_register=True, must_report=False, level=self._state.level, clock_ms=self._clock.wall_ms()
@@ -207,7 +208,7 @@ class Reports:
         await self._take_changes(message, dialog)
         has_ended = self._end_copies(message)
         if has_ended and self._healing.plan_more and len(self._healing.copies.of(server_id)) < COPIES_LOW:
-            await self._healing.plan_more()  # until the next turn of the duty this server would idle
+            await self._healing.plan_more()  # otherwise the server would idle until the next repair run
         copies, rate_max = self._copy_orders(server_id) if self._leadership.is_leader else ((), 0)
         return m.HeartbeatReply(
             must_register=False,
@@ -220,14 +221,14 @@ class Reports:
         )
 
     async def _take_changes(self, message: m.Heartbeat, dialog: ServerDialog) -> None:
-        """Carry into the state what a server has got, what it has deleted, and what its last report proved missing."""
+        """Apply to the state a server's added and removed replicas, and those missing from its last report."""
         server_id, gone, missing = message.server_id, self._gone(message.server_id, dialog), dialog.missing
         changes = self._additions(server_id, dialog, message.added)
         changes += self._removals(server_id, [*message.removed, *gone])
         try:
             await self.correct(server_id, changes)
         except BaseException:
-            missing.extendleft(reversed(gone))  # the next heartbeat settles them
+            missing.extendleft(reversed(gone))  # retry with the next heartbeat
             raise
         garbage = [handle for handle in message.removed if self._state.chunks.is_garbage(handle)]
         for batch in batches(garbage):
@@ -237,7 +238,7 @@ class Reports:
     def _additions(
         self, server_id: ServerId, dialog: ServerDialog, added: Sequence[ReplicaReport], page: int = NO_PAGE
     ) -> list[ReplicaChange]:
-        """Judge replicas that a server holds: return corrections, and put what must go into its order book."""
+        """Classify a server's replicas, queue delete orders as needed, and return corrections to the chunk map."""
         changes = []
         verdicts = [self._judge(server_id, replica) for replica in added]
         dialog.tally.note(page, verdicts)
@@ -247,18 +248,18 @@ class Reports:
             if verdict is Verdict.LIST and self._is_unlisted(server_id, replica.handle):
                 continue
             if verdict in (Verdict.KEEP, Verdict.LIST):
-                dialog.book.confirm((replica.handle,))  # an order that stands was for a bad one, which has gone
+                dialog.book.confirm((replica.handle,))  # a pending order was for a bad replica, since replaced
             if verdict is Verdict.LIST and not dialog.recent.was_removed(replica.handle):
                 changes.append(ReplicaChange(replica.handle, True, replica.length, replica.crc))
             elif verdict.is_delete:
                 self._order_deletion(dialog, replica, verdict)
-                changes += self._removals(server_id, [replica.handle])  # a stale one no longer counts from now on
+                changes += self._removals(server_id, [replica.handle])  # a stale replica stops counting immediately
         if foreign := verdicts.count(Verdict.FOREIGN):
             log.error("foreign_replicas_kept", server_id=server_id, count=foreign, born_ms=self._state.born_ms)
         return changes
 
     def _is_unlisted(self, server_id: ServerId, handle: ChunkHandle) -> bool:
-        """Whether a replica was unlisted as surplus, and is not to be copied there since."""
+        """Return whether a replica was unlisted as surplus and has no copy order for the same server."""
         return self._healing.trims.holds(server_id, handle) and not self._healing.copies.is_for(server_id, handle)
 
     def _removals(self, server_id: ServerId, handles: Iterable[ChunkHandle]) -> list[ReplicaChange]:
@@ -268,9 +269,9 @@ class Reports:
         ]
 
     def _gone(self, server_id: ServerId, dialog: ServerDialog) -> list[ChunkHandle]:
-        """Take the replicas that its last report proved missing, as many as one heartbeat may settle.
+        """Pop one heartbeat's worth of the replicas that were missing from the server's last report.
 
-        What a heartbeat added meanwhile is not missing.
+        Replicas that a heartbeat has added since then are not missing and are skipped.
         """
         if dialog.heartbeats_awaited > 0:
             dialog.heartbeats_awaited -= 1
@@ -283,9 +284,10 @@ class Reports:
         return gone
 
     async def correct(self, server_id: ServerId, changes: Sequence[ReplicaChange]) -> None:
-        """Carry corrections into the map.
+        """Apply replica changes to the chunk map.
 
-        A replica may go while its listing is on the way: the heartbeat that tells so finds nothing to unlist yet.
+        A replica can be deleted while the command that adds it is in flight. The heartbeat that reports the deletion
+        then finds nothing to remove from the map, so this method checks again afterwards.
         """
         dialog = self._dialogs.get(server_id)
         try:
@@ -293,18 +295,18 @@ class Reports:
                 await self._leadership.propose_or_raise(ChangeReplicas(server_id, tuple(batch)))
         except BaseException:
             if dialog is not None and any(change.is_added for change in changes):
-                dialog.needs_report = True  # some may be listed late, when nobody looks
+                dialog.needs_report = True  # the additions may still be applied later, without the check below
             raise
         listed = (change.handle for change in changes if change.is_added)
         gone = [] if dialog is None else [handle for handle in listed if dialog.recent.was_removed(handle)]
         for batch in batches(self._removals(server_id, gone)):
             await self._leadership.propose_or_raise(ChangeReplicas(server_id, tuple(batch)))
 
-    # --- judging and ordering ----------------------------------------------------------------------------
+    # --- classification and delete orders -------------------------------------------------------------
 
     def _judge(self, server_id: ServerId, replica: ReplicaReport) -> Verdict:
         if self._state.tails.of_handle(replica.handle) is not None:
-            return Verdict.YOUNG  # made of a tail that is being sealed: its commit is on the way
+            return Verdict.YOUNG  # published from a tail that is being sealed; the commit is pending
         return judge(
             replica,
             server_id,
@@ -318,11 +320,11 @@ class Reports:
     def _order_deletion(self, dialog: ServerDialog, replica: ReplicaReport, verdict: Verdict) -> None:
         wait_s = self._config.garbage_grace_s if verdict is Verdict.GARBAGE else 0.0
         if wait_s and dialog.book.room < ORDERS_WAITING_MAX // 2:
-            return  # orders that must wait leave room for those that need not; the garbage duty brings them again
+            return  # leave room for orders without a grace period; the garbage task queues this one again
         dialog.book.add(replica, self._clock.monotonic() + wait_s)
 
     async def settle_unclaimed(self) -> None:
-        """Look again at what no file had: forget what one has got, and order what never will be in one."""
+        """Recheck uncommitted chunks: stop tracking committed ones, and order the deletion of abandoned ones."""
         claimed: dict[ChunkHandle, float] = {}
         now_s = self._clock.monotonic()
         found_by_s = now_s - HEARTBEATS_AWAITED * self._config.heartbeat_interval_s
@@ -334,7 +336,7 @@ class Reports:
                 if (chunk := self._state.chunk(handle)) is not None:
                     since_s = self._claimed.get(handle, now_s)
                     if since_s <= found_by_s and self._doubt_silent(handle, chunk.servers):
-                        self.unclaimed.drop(handle)  # all of its servers should have told of it by now
+                        self.unclaimed.drop(handle)  # all of its servers should have reported it by now
                     else:
                         claimed[handle] = since_s
                     continue
@@ -344,7 +346,7 @@ class Reports:
                     self.unclaimed.drop(handle)
                     continue
                 replica = ReplicaReport(handle, 0, 0)
-                if is_given_up:  # of others only reports know whether they are masses (ReportTally)
+                if is_given_up:  # orphans are left to full reports, which can detect mass orphaning (ReportTally)
                     for server_id in holders:
                         if (dialog := self._dialogs.get(server_id)) is not None:
                             self._order_deletion(dialog, replica, Verdict.GIVEN_UP)
@@ -355,24 +357,24 @@ class Reports:
         return self._state.chunk(handle) is None and not self._state.chunks.is_garbage(handle)
 
     def _doubt_silent(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> bool:
-        """Take a chunk that a file has got for lost where its server does not tell of it; False: ask again later.
+        """Mark a committed chunk as missing on servers that have not reported it; return False to be retried later.
 
-        A commit names the servers that the chunk was written to, and a disk may have failed since: what its server said
-        of that was about a chunk that nobody knew yet.
+        A commit lists the servers that the chunk was written to, but a disk may have failed since. The server reported
+        that loss while the chunk was not yet in the map, so the report had no effect.
         """
         known = self.unclaimed.servers_of(handle)
         silent = [] if self.unclaimed.is_partial else [server_id for server_id in servers if server_id not in known]
         dialogs = [dialog for server_id in silent if (dialog := self._dialogs.get(server_id)) is not None]
         if any(dialog.intake is not None and dialog.intake.is_complete for dialog in dialogs):
-            return False  # it is being compared with the map, maybe with what that was before
+            return False  # a comparison is in progress and may be using the map from before the commit
         for dialog in dialogs:
-            if dialog.intake is None and not dialog.needs_report:  # else the comparison finds it
+            if dialog.intake is None and not dialog.needs_report:  # otherwise the next comparison finds it
                 dialog.missing.append(handle)
                 dialog.heartbeats_awaited = HEARTBEATS_AWAITED
         return True
 
     def _orders(self, server_id: ServerId, dialog: ServerDialog) -> tuple[DeleteReplica, ...]:
-        """Return the orders due now. Each is judged again: what was committed meanwhile must not go."""
+        """Return the delete orders that are due, rechecking each so that a newly committed chunk is not deleted."""
         if not self._leadership.is_leader:
             return ()
         now_s, has_masses = self._clock.monotonic(), dialog.tally.has_masses
@@ -382,15 +384,15 @@ class Reports:
             if verdict is Verdict.ORPHAN and has_masses:
                 return False
             if verdict is Verdict.STALE and not self._is_live(replica.handle, but=server_id):
-                return False  # it may be all that is left of the bytes
+                return False  # it may be the only remaining copy of the data
             if verdict.is_delete or not self._healing.trims.is_due(server_id, replica.handle, now_s):
                 return verdict.is_delete
-            return self.is_spare(server_id, replica.handle, (Liveness.ALIVE,)) or None  # SurplusDuty takes it back
+            return self.is_spare(server_id, replica.handle, (Liveness.ALIVE,)) or None  # SurplusDuty cancels it
 
         return tuple(DeleteReplica(handle) for handle in dialog.book.take_due(now_s, m.ORDERS_MAX, is_wanted))
 
     def _is_live(self, handle: ChunkHandle, *, but: ServerId) -> bool:
-        """Whether another server than `but` runs and has the chunk as it should be."""
+        """Return whether a live server other than `but` has a valid replica of the chunk."""
         chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
         others = () if chunk is None else (it for it in chunk.servers if it != but)
         return any(self._view.liveness(it, now_s) is Liveness.ALIVE for it in others)
@@ -401,10 +403,10 @@ class Reports:
         handle: ChunkHandle,
         good_ones: Collection[Liveness] = (Liveness.ALIVE, Liveness.LATE),
     ) -> bool:
-        """Whether the chunk has its goal of confirmed replicas on `good_ones` without this server's, at this moment."""
+        """Return whether other confirmed servers with a liveness in `good_ones` meet the chunk's replication goal."""
         chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
         if chunk is None:
-            return False  # it has become garbage, or never was: other rules hold
+            return False  # garbage or never committed: other rules apply
         good = 0
         for other in chunk.servers:
             server = self._state.server(other)
@@ -412,10 +414,10 @@ class Reports:
             good += is_kept and self._view.liveness(other, now_s) in good_ones
         return good >= chunk.goal
 
-    # --- copies ----------------------------------------------------------------------------------------------
+    # --- copy orders ----------------------------------------------------------------------------------
 
     def _end_copies(self, message: m.Heartbeat) -> bool:
-        """Take in how orders to copy went; the chunk map knows of the replicas already. Return whether any ended."""
+        """Record finished and failed copy orders, and return whether there were any. The map is already updated."""
         healing, server_id, now_s = self._healing, message.server_id, self._clock.monotonic()
         server = self._state.server(server_id)
         name = "?" if server is None else server.name
@@ -436,7 +438,7 @@ class Reports:
         return bool(finished or failed)
 
     def _copy_orders(self, server_id: ServerId) -> tuple[tuple[CopyReplica, ...], int]:
-        """Return the orders to copy that go into the next reply, and how many bytes per second may be fetched."""
+        """Return the copy orders for the next reply and their rate limit in bytes per second."""
         orders = self._healing.copies.of(server_id)
         is_gentle = bool(orders) and not any(order.plan.work is Work.COPY for order in orders)
         rate = self._config.balance_rate if is_gentle else self._config.repair_rate
@@ -452,14 +454,16 @@ class Reports:
     # --- full reports ----------------------------------------------------------------------------------------
 
     async def report(self, message: m.ChunkReport, deadline: Deadline) -> m.ChunkReportReply:
-        """Take a page of a full report in: correct the map where the server holds more, order what must go."""
+        """Process one page of a full report: add unlisted replicas to the chunk map and queue deletions."""
         self._leadership.require()
         if len(message.replicas) > m.REPORT_PAGE_MAX:
-            raise InvalidArgument(f"a page of a chunk report holds at most {m.REPORT_PAGE_MAX} replicas")
+            raise InvalidArgument(f"a chunk report page may contain at most {m.REPORT_PAGE_MAX} replicas")
         server = self._view.known(message.server_id, message.incarnation)
         dialog = self._dialogs.get(message.server_id)
         if server is None or dialog is None:
-            raise InvalidArgument("this chunk server is not registered with the leader; register, then report")
+            raise InvalidArgument(
+                "this chunk server is not registered with the leader; it must register before it reports"
+            )
         now_s = self._clock.monotonic()
         self._view.touch(server, now_s)
         if message.page == 0 and (dialog.intake is None or dialog.intake.report_id != message.report_id):
@@ -471,7 +475,7 @@ class Reports:
         except InvalidArgument:
             dialog.intake, dialog.needs_report = None, True
             raise
-        await self._leadership.barrier(deadline)  # an unknown chunk is judged an orphan by the newest state only
+        await self._leadership.barrier(deadline)  # only an up-to-date state may classify a chunk as an orphan
         changes: list[ReplicaChange] = []
         dialog.tally.begin(message.page)
         for start in range(0, len(message.replicas), JUDGED_PER_SLICE):
@@ -484,9 +488,10 @@ class Reports:
         return m.ChunkReportReply(self._orders(message.server_id, dialog))
 
     async def compare_next(self) -> bool:
-        """Compare the map with one report that came to its end; False when there is none.
+        """Compare one completed report with the chunk map; return False if there is none.
 
-        The map is walked in slices. What it names and the report does not is a candidate, believed 2 heartbeats later.
+        The map is scanned in slices. A replica that is in the map but not in the report counts as missing only after
+        two more heartbeats.
         """
         dialogs = self._dialogs.items()
         complete = (
@@ -498,16 +503,14 @@ class Reports:
         server_id, dialog, intake = found
         missing: deque[ChunkHandle] = deque()
         pause_at = self._clock.monotonic() + SLICE_S
-        for handles in self._state.chunks.handles_on(
-            server_id
-        ):  # of a million chunks, a piece takes half a millisecond
+        for handles in self._state.chunks.handles_on(server_id):  # about 0.5 ms per batch at a million chunks
             for start in range(0, len(handles) or 1, SLICE_STEPS):
                 part = handles[start : start + SLICE_STEPS]
                 missing.extend(handle for handle in part if handle not in intake.handles)
                 if self._clock.monotonic() >= pause_at:
                     await asyncio.sleep(0)
                     pause_at = self._clock.monotonic() + SLICE_S
-        if dialog.intake is intake:  # no newer report began meanwhile
+        if dialog.intake is intake:  # no newer report has started in the meantime
             dialog.intake = None
             dialog.missing = missing
             dialog.was_compared = True
@@ -517,13 +520,13 @@ class Reports:
 
 
 def batches(items: Sequence[ItemT]) -> Iterator[Sequence[ItemT]]:
-    """Cut corrections into pieces that go into one command."""
+    """Split `items` into batches that each fit in one command."""
     for start in range(0, len(items), CHANGES_PER_COMMAND):
         yield items[start : start + CHANGES_PER_COMMAND]
 
 
 def _check_heartbeat(message: m.Heartbeat) -> None:
-    """Raise `InvalidArgument` for one that tells of more than a chunk server may."""
+    """Raise `InvalidArgument` if a heartbeat exceeds the protocol's limits or contains an invalid handle."""
     if len(message.added) + len(message.removed) > m.HEARTBEAT_CHANGES_MAX:
         raise InvalidArgument(f"a heartbeat carries at most {m.HEARTBEAT_CHANGES_MAX} changes; send the rest later")
     if len(message.disks) > DATA_DIRS_MAX:
@@ -531,16 +534,18 @@ def _check_heartbeat(message: m.Heartbeat) -> None:
     check_handles(replica.handle for replica in message.added)
     check_handles(message.removed)
     if max(len(message.copying), len(message.copy_failures)) > m.COPIES_WAITING_MAX:
-        raise InvalidArgument(f"a heartbeat tells of at most {m.COPIES_WAITING_MAX} copies; send the rest later")
+        raise InvalidArgument(f"a heartbeat may list at most {m.COPIES_WAITING_MAX} copy orders; send the rest later")
 
 
 def _check_registration(message: m.RegisterServer) -> None:
-    """Raise `InvalidArgument` unless this can be a chunk server of ours."""
+    """Raise `InvalidArgument` unless the registration has a valid ID, name, rack, capacity and address."""
     if len(message.server_id) != ID_SIZE or not message.incarnation:
-        raise InvalidArgument(f"chunk server {message.name!r} sent no valid id; check its data directories")
+        raise InvalidArgument(f"chunk server {message.name!r} sent an invalid ID; check its data directories")
     for what, text in (("name", message.name), ("rack", message.rack)):
         if not 0 < len(text) <= NAME_SIZE_MAX or not text.isprintable():
-            raise InvalidArgument(f"the {what} {text[:NAME_SIZE_MAX]!r} of a chunk server is not 1 to 64 characters")
+            raise InvalidArgument(
+                f"chunk server {what} must be 1 to {NAME_SIZE_MAX} printable characters, got {text[:NAME_SIZE_MAX]!r}"
+            )
     if message.capacity <= 0:
         raise InvalidArgument(
             f"chunk server {message.name} has no working data directory (capacity 0); check its data_dirs and its log"
@@ -548,4 +553,4 @@ def _check_registration(message: m.RegisterServer) -> None:
     try:
         split_address(message.address)
     except ConfigError as error:
-        raise InvalidArgument(f"chunk server {message.name} registers with a bad address: {error}") from None
+        raise InvalidArgument(f"chunk server {message.name} sent an invalid address: {error}") from None

@@ -1,7 +1,7 @@
-"""Decide how a tail ends: at which length, and on which servers (docs/internals/record-append.md). Pure.
+"""Choose the length at which a tail is sealed, and on which servers (docs/internals/record-append.md). Pure.
 
-Every acknowledgement needed all servers of the chain, so each fenced server holds all acknowledged records, and nothing
-can be acknowledged any more. Any of their lengths would do; the rules below are about losing as few copies as possible.
+An acknowledgement requires every server of the chain, so each fenced server holds all acknowledged records, and no more
+can be acknowledged. Any reported length is therefore safe; the rules here aim to keep as many replicas as possible.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from dfs.net.messages import FenceTailReply
 
 @dataclass(frozen=True, slots=True)
 class SealPlan:
-    """Publish `length` bytes on `servers`, which are positions in the answers that were given."""
+    """A plan to publish `length` bytes on `servers`, which are indexes into the fence replies."""
 
     length: int
     servers: tuple[int, ...]
 
 
 def plan_seal(answers: Sequence[FenceTailReply]) -> SealPlan | None:
-    """Return how to seal, None when nobody answered: then only waiting helps.
+    """Return the seal plan, or None if no server replied and the caller must retry later.
 
-    A replica that was published already cannot change, so its length is taken (the longest, should two leaders have
-    published on different servers). Else the minimum of the servers that did not restart: all of them can keep it. Else
-    the maximum of those that did: a last round that rotted on one disk looks like a torn end there.
+    A published replica is immutable, so its length wins (the longest, if two leaders published on different servers).
+    Otherwise use the minimum length among servers that did not restart, so that all of them keep their replica.
+    Otherwise use the maximum among restarted servers, because a corrupt last round on one disk looks like a torn write.
     """
     published = [answer.published_length for answer in answers if answer.published_length >= 0]
     fresh = [answer.length for answer in answers if answer.is_fresh]

@@ -1,8 +1,8 @@
-"""The master at its port: what each message asks for, and who may answer it.
+"""The master's RPC service, which dispatches each request to its handler.
 
-Reads are linearizable: a read barrier proves the leadership and the freshness of the local state, which is then read
-without awaiting (dfs.master.proposals). One that allows an age is answered by any master that can prove that age.
-A mutation is the command: it goes through the log as it came, and its result is in the state.
+Reads are linearizable: a read barrier confirms leadership and that the local state is current, and the state is then
+read without awaiting (dfs.master.proposals). A read that allows staleness is served by any master whose state is fresh
+enough. A mutation message is itself the log command, and its result is stored in the replicated state.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ log = get_logger(__name__)
 
 
 class MasterService:
-    """One master's answers. `handle` is safe to call for many requests at once on one loop."""
+    """The request handlers of one master. `handle` may serve many requests concurrently on one event loop."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class MasterService:
         self._config, self._key = config, key
         self._clock = clock = ClusterClock(clock)
         self._began_s = clock.monotonic()
-        self._rng = rng = rng or random.Random()  # noqa: S311 - it spreads load; no secret is made of it
+        self._rng = rng = rng or random.Random()  # noqa: S311 - used for load balancing, not for secrets
         self.meter = MasterMeter()
         self.leadership = leadership = Leadership(replicated, config, name, clock, lambda: state.clock_ms)
         self.view = view = ClusterView(
@@ -85,22 +85,22 @@ class MasterService:
         self.inline = InlineChunks(state, access, leadership, key, clock, reports)
         self._diagnosis = Diagnosis(state, view, reports, leadership, key)
         self.upgrade = UpgradeCoordinator(config, state, view, leadership, replicated)
-        feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # no other process of a master has the same
+        feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self._changes = RecentChanges(feed, leadership, clock)
         state.on_change = self._note_change
         self.writers = OpenWrites(state, reports, leadership, clock)
         self._read_queue = ReadIndexQueue(leadership, self.meter, state.followed)
         self._proposals = ProposalQueue(leadership, self.tails, state, self.meter)
-        self._knows_level = False  # whether this leader's state has all that was there before it led
+        self._knows_level = False  # whether this leader has applied all entries from earlier terms
         self._reads = self._make_reads()
         self._handlers = self._make_handlers(MasterAdmin(replicated, leadership))
-        self.short_ways = {  # of the calls that clients make most
+        self.short_ways = {  # for the most frequent client requests
             kind.type_code: self._read_queue.short_way(kind, self._reads[kind], self._is_plain)
             for kind in (m.Stat, m.Locate)
         }
 
     def _make_reads(self) -> dict[type[m.Message], Callable[[Any], m.Message]]:
-        """Return the table from message type to what takes its answer from the state, without awaiting."""
+        """Return the read handlers by message type. Each computes its reply from the state without awaiting."""
         return {
             m.GetClusterStatus: lambda _: self.cluster_view(),
             m.Stat: self._stat,
@@ -156,7 +156,7 @@ class MasterService:
 
     @property
     def allowed(self) -> frozenset[type[m.Message]]:
-        """The messages that this port takes; everything else is a protocol error."""
+        """The message types that a master accepts. Any other type is a protocol error."""
         return frozenset((*self._reads, *MUTATIONS, *self._handlers))
 
     def _note_change(self, command: m.Message | None) -> None:
@@ -164,7 +164,7 @@ class MasterService:
         self.reports.note_change(command)
 
     def on_leadership(self, is_leader: bool) -> None:
-        """Hear that this master began or ceased to lead: what was known of chunk servers is of another time."""
+        """Reset the soft state about chunk servers and writers when this master gains or loses leadership."""
         log.info("leadership_gained" if is_leader else "leadership_lost", term=self.leadership.status().term)
         self.meter.leaderships += is_leader
         self._knows_level = False
@@ -175,7 +175,7 @@ class MasterService:
         self.writers.reset()
 
     def healing_duties(self) -> list[RepairDuty | SurplusDuty | BalanceDuty | ReplacedDuty | InlineDuty | ClocksDuty]:
-        """Return the duties that heal, which act while this master leads; and last the one for clocks."""
+        """Return the leader's healing and inline chunk tasks, followed by the clock polling task."""
         state, monitor, leadership = self.state, self.monitor, self.leadership
         ordering = Ordering(state, monitor, self._rng)
         return [
@@ -188,7 +188,7 @@ class MasterService:
         ]
 
     def handle(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
-        """Return what will be the answer to one request, or a DfsError that tells its sender what to do."""
+        """Return an awaitable for the reply to a request. It raises `DfsError` if the request fails."""
         read = self._reads.get(type(message))
         if read is not None:
             if not getattr(message, "takes_inline", True):
@@ -204,22 +204,22 @@ class MasterService:
 
     def _propose(self, message: m.Mutation, deadline: Deadline) -> Awaitable[m.Message]:
         if isinstance(message, m.CommitFile | m.CommitMany | m.CommitTogether) and message.replication == 0:
-            # only the leader may decide this: the state must not read a configuration
+            # Resolve the default here: the state machine must not depend on local configuration.
             message = msgspec.structs.replace(message, replication=self._config.replication)
         if self.state.level < LEVEL_ATTRIBUTES and type(message) not in SINCE:
             message = without_attributes(message)
         return self._proposals.wait(self.inline.with_handles(message), deadline)
 
     async def _propose_by_level(self, message: m.Mutation, deadline: Deadline) -> m.Message:
-        """Propose what the level allows, once it is known: a new leader may still have to apply what has raised it."""
+        """Propose after a read barrier, because a new leader may not have applied a feature level increase yet."""
         await self.leadership.barrier(deadline)
         self._knows_level = True
         return await self._propose(message, deadline)
 
     def _is_plain(self, message: m.Stat | m.Locate) -> bool:
-        """Whether the answer comes from the state alone, once the leadership is proved.
+        """Return whether a read can take the fast path, which only confirms leadership and reads the state.
 
-        Inline chunks may come until then, so those who do not take them never have a plain one.
+        Clients without inline support never can, because inline chunks may be committed during the confirmation.
         """
         return not message.stale_ms and getattr(message, "takes_inline", True)
 
@@ -227,7 +227,9 @@ class MasterService:
         name, code = type(message).__name__, ""
         handler = self._handlers.get(type(message))
         if handler is None:
-            raise ProtocolError(f"a master does not answer {name}; is this a chunk server's message?")
+            raise ProtocolError(
+                f"a master does not handle {name} messages; the request may be meant for a chunk server"
+            )
         begun_s = self.meter.begin(name)
         try:
             reply = await handler(message, context)
@@ -292,11 +294,11 @@ class MasterService:
         return await self.inline.told(lambda: self._diagnosis.survey(message, context), context.deadline)
 
     def cluster_view(self) -> m.GetClusterStatusReply:
-        """Return what this master knows of the cluster at this moment; it is worth something on the leader only."""
+        """Return this master's current view of the cluster. It is only meaningful on the leader."""
         now_s = self._clock.monotonic()
         servers = self.state.servers()
         live = self.view.offered((server.server_id for server in servers), now_s)
-        replaced = replaced_ones(servers, self.view)  # with other disks the server runs on: nobody is to start that one
+        replaced = replaced_ones(servers, self.view)  # hidden, because the same daemon now runs with new disks
         unclaimed, stored_size = self.reports.unclaimed.space(lambda handle: self.state.chunk(handle) is not None)
         space = msgspec.structs.replace(
             self.state.space(live), unclaimed_count=unclaimed, unclaimed_stored_size=stored_size
@@ -344,14 +346,13 @@ class MasterService:
     # --- writes ---------------------------------------------------------------------------------------------
 
     async def _allocate(self, message: m.Allocate, _context: RequestContext) -> m.Message:
-        """Hand out chunks without a proof of leadership: an allocation promises nothing.
+        """Allocate chunks without confirming leadership, because an allocation guarantees nothing.
 
-        A master that was deposed and does not know it yet may do this, with these consequences: its handles are random,
-        so they clash with nobody's. Its tokens are signed with the key that all masters share. It places by what it
-        heard of the servers within `dead_after`, as a true leader does; a chain that does not work is tried anew
-        elsewhere. The chunks exist for nobody before a commit, which goes through the log of the true leader and is
-        judged by *its* state: servers that are not registered there and chunks from before the horizon are refused
-        (docs/internals/healing.md), whoever allocated them. So a round to the other masters would buy nothing.
+        A deposed leader that does not know it yet can allocate safely. Handles are random, so they do not collide.
+        Tokens are signed with the key that all masters share. Placement uses heartbeats from within `dead_after`, as on
+        the real leader, and the client retries a failed chain elsewhere. The chunks are invisible until their commit,
+        which the real leader validates against its own state: it rejects unregistered servers and chunks older than the
+        orphan horizon (docs/internals/healing.md). A round trip to the other masters would add nothing.
         """
         self.leadership.require()
         return self._access.allocate(message)

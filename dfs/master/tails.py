@@ -1,8 +1,7 @@
-"""The leader opens tails, seals them, and says which are no longer needed.
+"""Record append on the leader: open tails, seal them, and tell chunk servers which ones to delete.
 
-Every step may be repeated by any leader after any failure between two of them:
-docs/internals/record-append.md. The length at
-which to seal is decided in dfs.master.sealing.
+A tail is the open last chunk of a file that is being appended to. Every step is idempotent, so any leader can repeat it
+after a failure (docs/internals/record-append.md). dfs.master.sealing chooses the length at which to seal.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from dfs import errors
 from dfs.clock import Clock, Deadline
 from dfs.config import ClusterConfig
 from dfs.feature_level import LEVEL_ATTRIBUTES
+from dfs.formatting import shell_quote
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
 from dfs.master.chunk_locator import ChunkLocator, ServerTable
@@ -35,20 +35,20 @@ from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import join
 
-CREATE_TIMEOUT_S = 5.0  # for a whole chain to make its tails
+CREATE_TIMEOUT_S = 5.0  # for the whole chain to create the tail
 CREATE_TRIES_MAX = 4  # chains tried for one tail
-FENCE_TIMEOUT_S = 2.0  # for each server; one that is slower is left out of the sealed replicas
-PUBLISH_TIMEOUT_S = 30.0  # a whole chunk is read, checked, written and synced
+FENCE_TIMEOUT_S = 2.0  # per server; a slower server is excluded from the sealed replicas
+PUBLISH_TIMEOUT_S = 30.0  # covers reading, verifying, writing and fsyncing a whole chunk
 SEAL_TOKEN_MS = 600_000
-IDLE_S = 60.0  # a tail without appends for so long is sealed: then its length is known to the masters
-SEARCH_EVERY_S = 60.0  # between two searches on all servers for one imported tail that its chain does not have
-SEALS_PER_TURN = 20  # more wait for the next turn
-APPENDER_SILENT_MS = 24 * 60 * 60 * 1000  # after that an appender that did not close is forgotten
-FORGET_BATCH = 1000  # appenders forgotten by one command
-FORGET_EVERY = 60  # turns
-HELD_PAUSE_S = 0.02  # between two looks whether a path is free for a new tail again
-LEFT_OUT_EVERY_S = 60.0  # between two tries to make a replica of a tail that was left out of its seal
-COPIES_MIN = 2  # live replicas of a chunk, if so many are wanted, before a tail of the same records may go
+IDLE_S = 60.0  # seal a tail after this long without appends, so that the masters know its length
+SEARCH_EVERY_S = 60.0  # interval between cluster-wide searches for an imported tail that its chain does not have
+SEALS_PER_TURN = 20  # the rest wait for the next run
+APPENDER_SILENT_MS = 24 * 60 * 60 * 1000  # an appender that was never closed expires after this idle time
+FORGET_BATCH = 1000  # appenders expired per command
+FORGET_EVERY = 60  # runs between two checks for expired appenders
+HELD_PAUSE_S = 0.02  # polling interval while a pending mutation blocks new tails on a path
+LEFT_OUT_EVERY_S = 60.0  # retry interval for publishing a tail on a server that missed the seal
+COPIES_MIN = 2  # a server keeps its tail until the sealed chunk has this many live replicas, or its goal
 
 T = TypeVar("T", bound=m.Message)
 S = TypeVar("S", m.FenceTailReply, m.PublishTailReply)
@@ -56,7 +56,7 @@ log = get_logger(__name__)
 
 
 class TailCoordinator:
-    """Answers OpenTail, CloseTail and TailReport; one file is worked at by one task at a time."""
+    """Handles OpenTail, CloseTail, EndTail and TailReport. Operations on one file are serialized."""
 
     def __init__(
         self,
@@ -72,15 +72,15 @@ class TailCoordinator:
         self._access, self._key, self._clock = access, key, clock
         self._locks: dict[str, tuple[asyncio.Lock, int]] = {}
         self._seals: dict[ChunkHandle, asyncio.Task[None]] = {}
-        self._seen: dict[ChunkHandle, tuple[int, float]] = {}  # what heads reported: length, and since when
-        self._searched: dict[ChunkHandle, float] = {}  # when all servers were asked for an imported tail
-        self._held: Counter[str] = Counter()  # paths where mutations wait: no new tail there or below
-        self._left_out: dict[tuple[ChunkHandle, ServerId], float] = {}  # tails whose chunk needs them; next try
+        self._seen: dict[ChunkHandle, tuple[int, float]] = {}  # length reported by the head, and when it changed
+        self._searched: dict[ChunkHandle, float] = {}  # time of the last search for an imported tail
+        self._held: Counter[str] = Counter()  # paths with pending mutations: no new tails at or below them
+        self._left_out: dict[tuple[ChunkHandle, ServerId], float] = {}  # tails that missed the seal -> next attempt
 
-    # --- what clients ask --------------------------------------------------------------------------------
+    # --- requests -------------------------------------------------------------------------------------
 
     async def open(self, message: m.OpenTail, deadline: Deadline) -> m.OpenTailReply:
-        """Return the open tail of a file, after sealing the one that the caller found broken."""
+        """Return the open tail of a file, first sealing the current one if it is broken."""
         excluded = self._server_ids(message.failed)
         for _ in range(CREATE_TRIES_MAX):
             await self._leadership.barrier(deadline)
@@ -97,17 +97,17 @@ class TailCoordinator:
                 if tail is not None:
                     return self._opened(tail)
         raise errors.NotEnoughServers(
-            f"no tail could be opened for {shown(message.path)}; see the leading master's log"
+            f"could not open a tail for appending to {shown(message.path)}; see the leader's log"
         )
 
     async def close(self, message: m.CloseTail, deadline: Deadline) -> m.Done:
-        """Seal a tail if it is still the open one of its file."""
+        """Seal a tail if it is still its file's open tail."""
         await self._leadership.barrier(deadline)
         await self.seal(self._state.followed(message).path, message.handle)
         return m.Done()
 
     async def end(self, message: m.EndTail, deadline: Deadline, *, asked_by: str) -> m.EndTailReply:
-        """Seal the tail of a file at an administrator's word, or end it without the bytes that no server has."""
+        """Seal a file's tail for an administrator, or discard it on request if no server can seal it."""
         await self._leadership.barrier(deadline)
         message = self._state.followed(message)
         async with self._turn(message.path):
@@ -123,8 +123,8 @@ class TailCoordinator:
                 await self._seal(tail)
             except errors.NotEnoughServers as error:
                 if not message.gives_up:
-                    raise errors.Conflict(  # a person waits: not to be tried again until the deadline
-                        f"{error.message}. When none of them has it any more: dfs admin seal FILE --discard"
+                    raise errors.Conflict(  # unlike NotEnoughServers, the client does not retry this
+                        f"{error.message}. If no server has the data any more, run: dfs admin seal FILE --discard"
                     ) from None
                 if not message.is_forced or not await self._seal_copies(tail):
                     is_given_up = await self._give_up(tail, max(0, told), asked_by, is_forced=message.is_forced)
@@ -132,19 +132,20 @@ class TailCoordinator:
             return m.EndTailReply("given_up" if is_given_up else "sealed", added, max(0, told), names)
 
     async def _give_up(self, tail: TailRecord, told: int, asked_by: str, *, is_forced: bool) -> bool:
-        """End a tail without its bytes; False when somebody sealed it meanwhile.
+        """Discard a tail and its data; return False if it was sealed in the meantime.
 
-        Where every server of the chain says that it has no such tail, none can acknowledge a record of it either: only
-        a master's `CreateTail` makes one. A server that misses a disk does not say so, and none says so for another
-        whose address it took over. The sealed replica of a tail that an import opened again may be on any server.
+        If every server of the chain confirms that it does not have the tail, none can acknowledge a record for it,
+        because only a master's `CreateTail` creates one. A server with a missing disk does not confirm this, nor does a
+        server confirm it for another whose address it took over. If an import reopened the tail, its sealed replica may
+        be on any server, so all servers are asked.
         """
         others = self._outside(tail) if self._is_imported(tail) else []
         words = await asyncio.gather(*(self._why_unsure(tail, server_id) for server_id in (*tail.servers, *others)))
         unsure = [why for why in words if why]
         if unsure and not is_forced:
             raise errors.Conflict(
-                f"what was appended to {shown(tail.path)} may still be on these servers: {'; '.join(unsure)}. "
-                "Mend or start them, then it is sealed by itself; --force gives up what they have, too"
+                f"records appended to {shown(tail.path)} may still be on these servers: {'; '.join(unsure)}. Repair "
+                "or start them and the file is sealed automatically, or use --force to discard their records"
             )
         try:
             await self._leadership.propose_or_raise(CommitTail(tail.path, tail.handle, 0, 0, (), (), ()))
@@ -161,7 +162,7 @@ class TailCoordinator:
         return True
 
     async def _why_unsure(self, tail: TailRecord, server_id: ServerId) -> str:
-        """Return why this server may still have the tail; "" when it says that it does not."""
+        """Return why this server may still have the tail, or an empty string if it confirms that it does not."""
         server = self._state.server(server_id)
         if server is None:
             return ""
@@ -171,20 +172,20 @@ class TailCoordinator:
         except errors.ChunkNotFound as error:
             if error.details.get("server") == id_text(server_id):
                 return ""
-            return f"{server.name} ({server.address}): another server answers at that address, or an older version"
+            return f"{server.name} ({server.address}): a different server, or an older version, answers at that address"
         except errors.DfsError as error:
             return f"{server.name} ({server.address}): {error.message}"
-        return f"{server.name} ({server.address}): it has the tail, and could not publish it"
+        return f"{server.name} ({server.address}): it has the tail but could not publish it"
 
     async def seal(self, path: str, handle: ChunkHandle) -> None:
-        """Seal this tail unless it is sealed already; raise when that is not possible now."""
+        """Seal a tail unless it is already sealed; raise `NotEnoughServers` if its servers are unavailable."""
         async with self._turn(path):
             tail = self._state.tails.at(path)
             if tail is not None and tail.handle == handle:
                 await self._seal(tail)
 
     async def report(self, message: m.TailReport, deadline: Deadline) -> m.TailReportReply:
-        """Say which tails a server may drop: those that no command can make part of a file any more, nor a replica."""
+        """Record reported tail lengths, and reply with the tails that neither a file nor a repair can still need."""
         await self._leadership.barrier(deadline)
         held = message.tails[: m.TAIL_REPORT_MAX]
         now_s = self._clock.monotonic()
@@ -192,7 +193,7 @@ class TailCoordinator:
             known = self._state.tails.of_handle(tail.handle)
             if known is not None and (message.server_id == known.servers[0] or tail.length < 0):
                 before, _ = self._seen.get(tail.handle, (None, 0.0))
-                is_restarted = before is not None and before < 0  # it stays so, whatever the head still tells
+                is_restarted = before is not None and before < 0  # sticky: later reports from the head do not clear it
                 if before != tail.length and not is_restarted:
                     self._seen[tail.handle] = (tail.length, now_s)
         over = [tail.handle for tail in held if self._is_over(tail.handle)]
@@ -202,7 +203,7 @@ class TailCoordinator:
         return m.TailReportReply(tuple(handle for handle in over if handle not in needed))
 
     def counted_in(self, directory: str, entries: tuple[FileStatus, ...]) -> tuple[FileStatus, ...]:
-        """Return listed entries with what the heads of open tails said last: seconds ago, while `stat` is exact."""
+        """Add the last reported length of open tails to listed file sizes. Unlike `stat`, this may lag by seconds."""
         told = {tail.path: self._seen.get(tail.handle, (0, 0.0))[0] for tail in self._state.tails.below(directory)}
         if not any(length > 0 for length in told.values()):
             return entries
@@ -213,17 +214,17 @@ class TailCoordinator:
         )
 
     def due(self) -> list[tuple[TailRecord, str]]:
-        """Return the tails to seal now, with the reason: dead or leaving, restarted, or idle."""
+        """Return the tails that should be sealed now, each with the reason."""
         now_s = self._clock.monotonic()
         found = []
         for tail in self._state.tails.all():
             length, changed_s = self._seen.get(tail.handle, (0, now_s))
             if not self._is_served(tail):
-                found.append((tail, "a server of its chain is dead, or leaves"))
+                found.append((tail, "a server in its chain is dead, draining or in maintenance"))
             elif length < 0:
-                found.append((tail, "a server of its chain restarted"))
+                found.append((tail, "a server in its chain restarted"))
             elif self._may_search(tail, now_s):
-                found.append((tail, "an import opened it again"))
+                found.append((tail, "it was reopened by an import"))
             elif now_s - changed_s >= IDLE_S:
                 found.append((tail, "nothing was appended for a while"))
         self._seen = {handle: seen for handle, seen in self._seen.items() if self._state.tails.of_handle(handle)}
@@ -238,19 +239,19 @@ class TailCoordinator:
         return state.born_ms <= allocated_ms(handle) < state.horizon_ms
 
     def _is_needed(self, handle: ChunkHandle, server_id: ServerId) -> bool:
-        """Whether the chunk of a sealed tail has so few live replicas that a server should keep its tail, or its rest.
+        """Return whether a server must keep its tail data because the sealed chunk has too few live replicas.
 
-        Who was away for two seconds was left out of the seal: after a power cut that may be all but one.
+        A server that is unreachable for two seconds misses the seal. After a power failure, that can be all but one.
         """
         chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
         if chunk is None or server_id in chunk.servers:
             return False
-        heard = (other for other in chunk.servers if self._view.get(other) is not None)  # by this leader
+        heard = (other for other in chunk.servers if self._view.get(other) is not None)  # registered with this leader
         live = sum(self._view.liveness(other, now_s) is not Liveness.DEAD for other in heard)
         return live < min(chunk.goal, COPIES_MIN)
 
     async def take_left_out(self) -> None:
-        """Make replicas of tails that were left out of their seals, where there are too few."""
+        """Publish tails as replicas on servers that missed the seal, if the chunk has too few replicas."""
         now_s = self._clock.monotonic()
         self._left_out = {item: at_s for item, at_s in self._left_out.items() if self._is_needed(*item)}
         due = [item for item, at_s in self._left_out.items() if at_s <= now_s][:SEALS_PER_TURN]
@@ -263,16 +264,16 @@ class TailCoordinator:
             return
         publish = m.PublishTail(handle, self._seal_token(handle), chunk.length)
         for _, made in await self._ask_all((server_id,), publish, m.PublishTailReply, PUBLISH_TIMEOUT_S, []):
-            change = ReplicaChange(handle, True, chunk.length, made.crc)  # another content than the chunk's is ignored
+            change = ReplicaChange(handle, True, chunk.length, made.crc)  # the state ignores it if the CRC differs
             await self._leadership.propose_or_raise(ChangeReplicas(server_id, (change,)))
             log.info("tail_taken_after_its_seal", handle=handle, server_id=server_id)
 
     # --- mutations that need sealed files --------------------------------------------------------------------
 
     async def propose_sealed(self, command: m.Mutation, deadline: Deadline) -> m.Message:
-        """Seal the open tails that keep a mutation from happening, and propose it, until the state lets it happen."""
+        """Seal the open tails that block a mutation and propose it, retrying until the state accepts it."""
         while True:
-            paths = list(named_paths(self._state.followed(command)))  # anew: a link may lead elsewhere by now
+            paths = list(named_paths(self._state.followed(command)))  # resolve again: a symlink may have changed
             self._held.update(paths)
             try:
                 for tail in [tail for path in paths for tail in self._state.tails.below(path)]:
@@ -284,14 +285,14 @@ class TailCoordinator:
                 return reply
 
     async def _wait_free(self, path: str, deadline: Deadline) -> None:
-        """Wait while a mutation needs the file sealed: new tails would keep it waiting for ever."""
+        """Wait while a pending mutation needs the file sealed; new tails would starve the mutation."""
         while any(path == held or path.startswith(held.rstrip("/") + "/") for held in self._held):
-            deadline.check("waiting for a change of the file")
+            deadline.check("waiting for a pending change to the file")
             await asyncio.sleep(HELD_PAUSE_S)
 
     @contextlib.asynccontextmanager
     async def _turn(self, path: str) -> AsyncIterator[None]:
-        """Work at one file alone."""
+        """Hold the lock that serializes tail operations on `path`."""
         lock, count = self._locks.get(path) or (asyncio.Lock(), 0)
         self._locks[path] = (lock, count + 1)
         try:
@@ -306,9 +307,9 @@ class TailCoordinator:
     # --- opening ------------------------------------------------------------------------------------------------
 
     async def _begin(self, message: m.OpenTail, excluded: set[ServerId]) -> TailRecord | None:
-        """Have a chain make a tail and the state know it; None when another try may work."""
+        """Create a tail on a chain and record it in the state; return None if the caller should retry."""
         inode, version, base, replication = self._file(message)
-        seeds = self._state.tails.seeds(inode)  # with the version above: `BeginTail` proves that both are still true
+        seeds = self._state.tails.seeds(inode)  # `BeginTail` verifies that these and the version are still current
         try:
             place = self._access.allocate(m.Allocate(1, replication, tuple(excluded)))
         except errors.NotEnoughServers:
@@ -335,26 +336,26 @@ class TailCoordinator:
             excluded |= self._server_ids(failed.split(","))
             return None
         if made.servers != tuple(server.server_id for server in chain):
-            raise errors.ProtocolError(f"tail {id_text(handle)} was made by other servers than those of its chain")
+            raise errors.ProtocolError(f"tail {id_text(handle)} was created by servers other than those in its chain")
         try:
             creator = message.creator if self._state.level >= LEVEL_ATTRIBUTES else None
             begin = BeginTail(message.path, inode, version, handle, made.servers, size_max, True, creator)
             await self._leadership.propose_or_raise(begin)
         except errors.Conflict:
-            return None  # the file changed meanwhile
+            return None  # the file changed in the meantime
         except errors.QuotaExceeded:
             left, where = self._state.room_at(message.path)
             if not where or left >= size_max * place.replication:
-                raise  # too many names
-            return None  # somebody else took the room meanwhile
+                raise  # the quota on the number of entries is exceeded
+            return None  # another writer used the space in the meantime
         log.info("tail_opened", path=message.path, handle=handle, base=base, servers=len(chain))
         return self._state.tails.at(message.path)
 
     async def _allowed_size(self, message: m.OpenTail, replication: int, chunk_size: int) -> int:
-        """Return how many bytes a new tail may take within all quotas; raise `QuotaExceeded`.
+        """Return the maximum size of a new tail under all quotas; raise `QuotaExceeded`.
 
-        All of that is reserved for it. So when too little is left, other tails below the same quota are sealed: what
-        they did not use is free then.
+        A tail reserves its maximum size. If too little quota is left, other tails under the same quota are sealed to
+        release their unused reservations.
         """
         wanted, tried = max(1, message.room) * replication, set[ChunkHandle]()
         left, where = self._state.room_at(message.path)
@@ -362,27 +363,27 @@ class TailCoordinator:
             tail = next((tail for tail in self._state.tails.below(where) if tail.handle not in tried), None)
             if tail is None:
                 raise errors.QuotaExceeded(
-                    f"the quota of {shown(where)} leaves {left} bytes with all replicas; records of {wanted} are to be "
-                    f"appended to {shown(message.path)}. Remove some files (what is in the trash does not count), or "
-                    f"have the quota raised: dfs quota set --bytes SIZE {shown(where)}",
+                    f"the quota on {shown(where)} has {left} bytes left, but appending to {shown(message.path)} needs "
+                    f"{wanted} (including replicas). Remove files (the trash does not count), or raise the quota: dfs "
+                    f"quota set --bytes SIZE {shell_quote(where)}",
                     directory=where,
                 )
             tried.add(tail.handle)
-            with contextlib.suppress(errors.NotEnoughServers):  # one that cannot be reached keeps its room, no more
+            with contextlib.suppress(errors.NotEnoughServers):  # an unreachable tail just keeps its reservation
                 await self._seal(tail)
             left, where = self._state.room_at(message.path)
         return min(chunk_size, left // replication) if where else chunk_size
 
     def _check_identity(self, message: m.OpenTail) -> None:
-        """Raise `Conflict` or `NotFound` when the caller appended to a file that is not at this path any more."""
+        """Raise `Conflict` or `NotFound` if the file that the caller was appending to is no longer at this path."""
         if message.inode and self._state.stat(message.path).inode != message.inode:
             raise errors.Conflict(
-                f"{shown(message.path)} is another file now than the one that was appended to, which was moved or "
-                "removed; look there for the last records, then go on as a new appender"
+                f"{shown(message.path)} was replaced: the file that was being appended to was moved or removed; check "
+                "that file for the last records, then open a new appender"
             )
 
     def _file(self, message: m.OpenTail) -> tuple[int, int, int, int]:
-        """Return inode, version, size and replication of the file, zeros when it is to be made."""
+        """Return the file's inode, version, size and replication, or zeros if the file is to be created."""
         try:
             status = self._state.stat(message.path)
         except errors.NotFound:
@@ -405,9 +406,9 @@ class TailCoordinator:
         return {server.server_id for server in self._state.servers() if server.address in wanted}
 
     def _is_served(self, tail: TailRecord) -> bool:
-        """Whether every server of the chain is, as far as is known, alive and to stay.
+        """Return whether no server of the chain is known to be dead, draining or in maintenance.
 
-        One that is drained could not leave for months if a file that grows slowly kept its tail there.
+        The tail of a slowly growing file could otherwise keep a draining server in use for months.
         """
         now_s, now_ms = self._clock.monotonic(), max(self._clock.wall_ms(), self._state.clock_ms)
         for server_id in tail.servers:
@@ -421,9 +422,9 @@ class TailCoordinator:
     # --- sealing -------------------------------------------------------------------------------------------------
 
     async def _seal(self, tail: TailRecord) -> None:
-        """Seal a tail; raise `NotEnoughServers` when no server of the chain answers.
+        """Seal a tail; raise `NotEnoughServers` if no server of the chain replies.
 
-        It goes on when the caller gives up, so that a caller with little patience still brings it forward.
+        Sealing continues if the caller is cancelled, so that a caller with a short timeout still makes progress.
         """
         task = self._seals.get(tail.handle)
         if task is None:
@@ -434,10 +435,10 @@ class TailCoordinator:
     def _sealed(self, handle: ChunkHandle, task: asyncio.Task[None]) -> None:
         del self._seals[handle]
         if not task.cancelled():
-            task.exception()  # whoever waits gets it; nobody may wait any more
+            task.exception()  # mark it as retrieved: all waiters may have been cancelled
 
     async def _seal_copies(self, tail: TailRecord) -> bool:
-        """Seal a tail of which only copies are left, with what they have; return whether there are any."""
+        """Seal a tail that survives only on copied disks, with the records they have; return whether that worked."""
         try:
             await self._fence_and_publish(tail, takes_copies=True)
         except errors.NotEnoughServers:
@@ -466,24 +467,23 @@ class TailCoordinator:
             log.error("tail_replicas_differ", path=tail.path, handle=tail.handle, length=plan.length)
         crc, servers_told = (first.crc, tuple(alike)) if plan.length else (0, ())
         commit = CommitTail(tail.path, tail.handle, plan.length, crc, servers_told, first.appenders, first.closed)
-        with contextlib.suppress(errors.Conflict):  # another leader's seal was first
+        with contextlib.suppress(errors.Conflict):  # another leader sealed it first
             await self._leadership.propose_or_raise(commit)
         log.info("tail_sealed", path=tail.path, handle=tail.handle, length=plan.length, servers=len(alike))
 
     async def _check_copies(self, tail: TailRecord, copies: Sequence[ServerId]) -> None:
-        """Raise `NotEnoughServers` while a server of the chain may have records that its copied fellows lack."""
+        """Raise `NotEnoughServers` if another server of the chain may have records that the copied disks lack."""
         silent = [server_id for server_id in tail.servers if server_id not in copies]
         unsure = [why for why in await asyncio.gather(*(self._why_unsure(tail, one) for one in silent)) if why]
         if unsure:
             names = ", ".join(server.name for known in copies if (server := self._state.server(known)) is not None)
             raise errors.NotEnoughServers(
-                f"what was appended to {shown(tail.path)} lately cannot be sealed: {names} has a copy of it that may "
-                "lack the last records, since its disk was copied. Mend or start one of the others: "
-                + "; ".join(unsure)
+                f"cannot seal the records recently appended to {shown(tail.path)}: the disk of {names} was copied and "
+                f"may lack the last records. Repair or start one of the other servers: {'; '.join(unsure)}"
             )
 
     async def _found_elsewhere(self, tail: TailRecord, fence: m.FenceTail) -> list[tuple[ServerId, m.FenceTailReply]]:
-        """Return who has the sealed replica of a tail that an import opened again: it was moved after the export."""
+        """Search outside the chain for the sealed replicas of an imported tail, which may have moved since export."""
         now_s = self._clock.monotonic()
         if not self._may_search(tail, now_s):
             return []
@@ -493,7 +493,7 @@ class TailCoordinator:
         return [(server_id, answer) for server_id, answer in found if answer.published_length >= 0]
 
     def _may_search(self, tail: TailRecord, now_s: float) -> bool:
-        """Whether an import opened this tail, and nobody searched for it lately."""
+        """Return whether an import reopened this tail and it has not been searched for recently."""
         searched_s = self._searched.get(tail.handle, now_s - SEARCH_EVERY_S)
         return self._is_imported(tail) and now_s - searched_s >= SEARCH_EVERY_S
 
@@ -505,8 +505,8 @@ class TailCoordinator:
 
     def _unreachable(self, tail: TailRecord, reasons: list[str]) -> errors.NotEnoughServers:
         return errors.NotEnoughServers(
-            f"what was appended to {shown(tail.path)} lately cannot be sealed on any of its {len(tail.servers)} "
-            f"servers; mend or start one of them, or see `dfs admin seal --help`: {'; '.join(reasons)}"
+            f"cannot seal the records recently appended to {shown(tail.path)} on any of its {len(tail.servers)} "
+            f"servers; repair or start one of them, or see `dfs admin seal --help`: {'; '.join(reasons)}"
         )
 
     async def _ask_all(
@@ -517,7 +517,10 @@ class TailCoordinator:
         timeout_s: float,
         reasons: list[str] | None,
     ) -> list[tuple[ServerId, S]]:
-        """Return who answered what, in the order of `servers`; `reasons` gets why the others did not, if it matters."""
+        """Send a message to all `servers` concurrently, and return the successful replies in order.
+
+        Failures are logged and appended to `reasons`, unless that is None.
+        """
 
         async def ask(server_id: ServerId) -> S | None:
             server = self._state.server(server_id)
@@ -526,7 +529,9 @@ class TailCoordinator:
             try:
                 answer = await self.ask(server.address, message, reply, timeout_s)
                 if answer.server_id != server_id:
-                    raise errors.ChunkNotFound(f"another server answers at that address: {id_text(answer.server_id)}")
+                    raise errors.ChunkNotFound(
+                        f"a different server answers at that address: {id_text(answer.server_id)}"
+                    )
                 return answer
             except errors.DfsError as error:
                 if reasons is None:
@@ -539,7 +544,7 @@ class TailCoordinator:
         return [(server_id, item) for server_id, item in zip(servers, answers, strict=True) if item is not None]
 
     async def ask(self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
-        """Ask one chunk server; raise its error, or why it could not be asked."""
+        """Send one request to a chunk server; raise its error reply or the connection error."""
         deadline = Deadline.after(timeout_s)
         channel = await AioChannel.connect(address, self._key, deadline)
         try:
@@ -555,12 +560,12 @@ class TailCoordinator:
 
 
 def is_tail_open(reply: m.Message) -> bool:
-    """Whether the state refused a change because of open tails."""
+    """Return whether the state rejected a mutation because of an open tail."""
     return isinstance(reply, m.ErrorReply) and reply.code == errors.TailOpen.code
 
 
 class TailDuty:
-    """Seal tails whose chain lost a server, and idle ones; take in what came too late for its seal."""
+    """Seals tails that are idle or have lost a server, and recovers replicas from servers that missed a seal."""
 
     name = "tails"
     interval_s = 1.0
@@ -568,16 +573,16 @@ class TailDuty:
     def __init__(self, tails: TailCoordinator, state: MasterState, leadership: Leadership) -> None:
         self._tails, self._state, self._leadership = tails, state, leadership
         self._turn = 0
-        self._tried: dict[ChunkHandle, None] = {}  # tails that could not be sealed, in the order of their last try
+        self._tried: dict[ChunkHandle, None] = {}  # tails that could not be sealed, ordered by last attempt
 
     async def run_once(self) -> None:
         for tail, reason in self._chosen():
             log.info("tail_ends", path=tail.path, handle=tail.handle, reason=reason)
             self._tried.pop(tail.handle, None)
-            self._tried[tail.handle] = None  # first: whatever happens, the others come before it next time
+            self._tried[tail.handle] = None  # record first, so that other tails go first next time even on error
             try:
                 await self._tails.seal(tail.path, tail.handle)
-            except errors.NotEnoughServers as error:  # one tail that cannot be reached must not keep the others waiting
+            except errors.NotEnoughServers as error:  # one unreachable tail must not block the others
                 log.warning("tail_not_sealed", path=tail.path, reason=error.message)
         await self._tails.take_left_out()
         self._turn += 1
@@ -585,7 +590,7 @@ class TailDuty:
             await self._leadership.propose_or_raise(ForgetAppenders(APPENDER_SILENT_MS, FORGET_BATCH))
 
     def _chosen(self) -> list[tuple[TailRecord, str]]:
-        """Return whose turn it is: those that could not be sealed come last, the one tried last at the very end."""
+        """Return the tails to seal in this run: untried ones first, then the least recently tried."""
         due = self._tails.due()
         waiting = {tail.handle for tail, _ in due}
         self._tried = {handle: None for handle in self._tried if handle in waiting}

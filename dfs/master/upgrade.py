@@ -1,10 +1,10 @@
-"""The end of an upgrade: who still runs an older program, and the raise of the common level (dfs.feature_level).
+"""Finish an upgrade: find nodes that run an older version, and raise the feature level (dfs.feature_level).
 
-Nothing ends an upgrade but an administrator: until then every node can go back to the release before. A cluster that
-never had a file has nothing to go back to, so it begins at the newest level as soon as all its masters are there.
+Only an administrator finishes an upgrade; until then, every node can be rolled back to the previous release. A cluster
+that has never stored a file has nothing to roll back to, so it moves to the newest level once all its masters are up.
 
-An upgrade is finished when every master has the raise on its disk. A majority is enough to raise the level, but on the
-disk of a master that slept meanwhile an older program would start, and then wait for the others in vain.
+An upgrade is finished when every master has the new level on disk. A quorum is enough to raise the level, but an older
+version could still start on the disk of a master that missed the change, and would then wait for the others forever.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from dfs.net.aio_server import RequestContext
 from dfs.net.messages import FinishUpgrade, FinishUpgradeReply, Message
 from dfs.raft.replicated_log import ReplicatedLog
 
-MISSING_SHOWN_MAX = 100  # nodes named in one reply
-RAISE_WAIT_S = 1.0  # for the raise to be on the disks of all masters; less than a client waits for an answer
-RAISE_LOOK_S = 0.05  # between two looks
+MISSING_SHOWN_MAX = 100  # maximum number of nodes listed in one reply
+RAISE_WAIT_S = 1.0  # for all masters to persist the new level; shorter than a client's request timeout
+RAISE_LOOK_S = 0.05  # polling interval during that wait
 
 log = get_logger(__name__)
 
 
 class UpgradeCoordinator:
-    """The leader's answers about levels."""
+    """Handles feature level requests on the leader."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class UpgradeCoordinator:
         self._leadership, self._log = leadership, replicated
 
     def missing(self) -> list[str]:
-        """Return the nodes that run an older program, or were not heard by this leader."""
+        """Return the nodes that run an older version or have not contacted this leader."""
         servers = self._state.servers()
         return [
             *self._masters_below(self._log.levels),
@@ -62,12 +62,13 @@ class UpgradeCoordinator:
         seen = self._view.get(server.server_id)
         if seen is not None and (seen.is_replaced or seen.level >= LEVEL):
             return False
-        return not server.is_leaving or bool(self._state.chunks.sets_on(server.server_id))  # a drained one may be gone
+        # A drained server may be off.
+        return not server.is_leaving or bool(self._state.chunks.sets_on(server.server_id))
 
     async def finish(self, message: FinishUpgrade, context: RequestContext) -> Message:
-        """Raise the level unless a node is missing; once it is raised, those masters are that lack it on their disks.
+        """Raise the feature level if all nodes support it, and reply with the nodes that block the upgrade.
 
-        Asked again, it goes on where it was.
+        Once the level is raised, these are the masters that have not persisted it. The request is idempotent.
         """
         await self._leadership.barrier(context.deadline)
         missing = [] if self._state.level >= LEVEL else self.missing()
@@ -82,11 +83,11 @@ class UpgradeCoordinator:
         return FinishUpgradeReply(self._state.level, LEVEL, tuple(shown))
 
     async def catch_up(self) -> None:
-        """Wait until the state holds all that was there before this master led, which it may still have to apply."""
+        """Wait until this leader has applied all entries from earlier terms."""
         await self._leadership.barrier(Deadline.after(RAISE_WAIT_S))
 
     async def raise_level(self, asked_by: str) -> None:
-        """Let the cluster use all that this program knows; no node can go back from then on."""
+        """Raise the feature level to the newest that this version supports. No node can be rolled back afterwards."""
         if self._state.level < LEVEL:
             await self._leadership.propose_or_raise(RaiseLevel(LEVEL))
             log.info("level_raised", level=LEVEL, asked_by=asked_by)
@@ -101,7 +102,7 @@ class UpgradeCoordinator:
 
 
 class FoundingDuty:
-    """Let a cluster that never had a file begin at the newest level."""
+    """Raises a cluster that has never stored a file to the newest feature level."""
 
     name = "founding"
 
@@ -110,7 +111,7 @@ class FoundingDuty:
 
     @property
     def interval_s(self) -> float:
-        """The first file should find it done; a cluster that has files is never new again."""
+        """Short in a new cluster, to finish before the first file; long afterwards, when there is nothing to do."""
         return 0.2 if self._state.is_untouched and self._state.level < LEVEL else 60.0
 
     async def run_once(self) -> None:

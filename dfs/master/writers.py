@@ -1,7 +1,8 @@
-"""Give back the space of puts that will never end: their writers gave up, were killed, or were cut off.
+"""Reclaim the space of puts that will never commit because the client aborted, crashed or was partitioned.
 
-A writer is silent only to a leader that listened all the time: a new one, or one that stood still, counts anew.
-No time of day takes part: chunks are old enough when the state clock had passed them `KEEP_WITHIN_S` ago.
+A writer expires only after a leader has been listening for the whole timeout; a new or paused leader restarts the
+count. Wall-clock time is not used: a chunk is old enough if the state clock passed its allocation time at least
+`KEEP_WITHIN_S` ago.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ from dfs.master.state.sessions import WRITERS_MAX
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 
-CLOCK_LATE_MAX_MS = 10_000  # that the state clock may be late while chunks wait for their writers
-STOOD_STILL_FACTOR = 3  # turns that may be missed before this master may have missed writers, too
+CLOCK_LATE_MAX_MS = 10_000  # maximum lag of the state clock while uncommitted chunks are waiting to expire
+STOOD_STILL_FACTOR = 3  # missed runs after which the master assumes that it may have missed keepalives too
 
 log = get_logger(__name__)
 
 
 class OpenWrites:
-    """The leader's conversation with writers. Call `reset` when leadership begins or ends."""
+    """Tracks the keepalives of puts in progress. Call `reset` when leadership begins or ends."""
 
     def __init__(self, state: MasterState, reports: Reports, leadership: Leadership, clock: Clock) -> None:
         self._state, self._reports, self._leadership, self._clock = state, reports, leadership, clock
@@ -40,23 +41,24 @@ class OpenWrites:
         self._heard_s.clear()
 
     async def keep(self, message: m.KeepWrites, context: RequestContext) -> m.Message:
-        """Hear of a put that goes on; a leader that was deposed and does not know it must not say that all is well."""
+        """Record a keepalive for a put. The read barrier keeps a deposed leader from acknowledging it."""
         self._leadership.require()
         writer = self._state.writer_of(message.first)
         if writer is not None:
             if writer not in self._heard_s and len(self._heard_s) >= WRITERS_MAX:
-                raise Overloaded(f"the masters listen to {WRITERS_MAX} long puts, the most they can; try again later")
+                raise Overloaded(f"too many long-running puts (the limit is {WRITERS_MAX}); try again later")
             self._heard_s[writer] = self._clock.monotonic()
         await self._leadership.barrier(context.deadline)
         is_known = writer is None or self._state.chunk(message.first) is not None
         if not is_known and self._state.is_given_up(message.first):
             raise Conflict(
-                "this put was given up: its writer was not heard for minutes; store the bytes again", given_up="yes"
+                "this put has expired because the client sent no keepalive for several minutes; write the data again",
+                given_up="yes",
             )
         return m.Done()
 
     async def abandon(self, message: m.AbandonWrites, _context: RequestContext) -> m.Message:
-        """Give up a put at the wish of its writer."""
+        """Abandon a put at its client's request."""
         writer = self._state.writer_of(message.first)
         if writer is not None and self._state.level >= LEVEL_WRITERS:
             await self._leadership.propose_or_raise(GiveUpWrites((writer,)))
@@ -64,22 +66,22 @@ class OpenWrites:
         return m.Done()
 
     def living(self, now_s: float) -> tuple[int, ...]:
-        """Return the writers that were heard lately; forget the others."""
+        """Return the writers with a recent keepalive, and forget the others."""
         self._heard_s = {writer: at_s for writer, at_s in self._heard_s.items() if now_s - at_s <= KEEP_WITHIN_S}
         return tuple(self._heard_s)
 
 
 class WritersDuty:
-    """Give up silent writers, and have deleted what they left."""
+    """Expires writers that stopped sending keepalives, and has their uncommitted chunks deleted."""
 
     name = "writers"
     interval_s = 5.0
 
     def __init__(self, writes: OpenWrites, state: MasterState, reports: Reports, leadership: Leadership) -> None:
         self._writes, self._state, self._reports = writes, state, reports
-        self._leadership, self._clock = leadership, leadership.clock  # by which commands bring the state's clock along
+        self._leadership, self._clock = leadership, leadership.clock  # the clock that timestamps commands
         self._term = 0
-        self._moments: deque[tuple[float, int]] = deque()  # when this leader listened, and the state clock then
+        self._moments: deque[tuple[float, int]] = deque()  # (monotonic time, state clock) at each run
 
     async def run_once(self) -> None:
         await self._reports.settle_unclaimed()
@@ -87,7 +89,7 @@ class WritersDuty:
         horizon_ms, living = self._horizon_ms(now_s), frozenset(self._writes.living(now_s))
         if state.level < LEVEL_WRITERS:
             return
-        if not state.life:  # it began with an import, or its level was raised by a leader that fell
+        if not state.life:  # after an import, or if the leader failed right after raising the feature level
             await self._leadership.propose_or_raise(BeginLife(new_mark()))
         silent, is_waiting = await self._silent(horizon_ms, living)
         if silent or state.writers.has_stale(horizon_ms, living):
@@ -96,10 +98,10 @@ class WritersDuty:
                 log.warning("silent_writers_given_up", chunks=silent, silent_s=KEEP_WITHIN_S)
                 await self._reports.settle_unclaimed()
         elif is_waiting and self._leadership.now_ms() - state.clock_ms > CLOCK_LATE_MAX_MS:
-            await self._leadership.propose_or_raise(GiveUpWrites(()))  # any command brings the time along
+            await self._leadership.propose_or_raise(GiveUpWrites(()))  # any command advances the state clock
 
     def _horizon_ms(self, now_s: float) -> int:
-        """Return the state clock of `KEEP_WITHIN_S` ago, 0 when this master has not listened for so long."""
+        """Return the state clock as of `KEEP_WITHIN_S` ago, or 0 if this leader has not been listening that long."""
         moments, term = self._moments, self._leadership.status().term
         if term != self._term or (moments and now_s - moments[-1][0] > STOOD_STILL_FACTOR * self.interval_s):
             moments.clear()
@@ -111,7 +113,7 @@ class WritersDuty:
         return clock_ms if now_s - since_s >= KEEP_WITHIN_S else 0
 
     async def _silent(self, horizon_ms: int, living: frozenset[int]) -> tuple[int, bool]:
-        """Return how many chunks of silent writers can be given up, and whether others wait for theirs."""
+        """Return the number of chunks whose writers can be expired, and whether other chunks are still too recent."""
         silent, is_waiting = 0, False
         for handles in self._reports.unclaimed.slices(JUDGED_PER_SLICE):
             for handle in handles:

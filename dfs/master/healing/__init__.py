@@ -1,1 +1,1 @@
-"""What the leader does about chunk servers that come, go, lie and fill up: pure planners, and duties that run them."""
+"""Re-replication, balancing and garbage collection on the leader: pure planners and the tasks that run them."""

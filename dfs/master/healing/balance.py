@@ -1,6 +1,7 @@
-"""Decide how many bytes go from which chunk server to which, so that all are filled alike.
+"""Plan how many bytes to move between chunk servers to equalize their utilization.
 
-A fill is a share, not bytes: servers with larger disks hold more. Garbage does not count, for it goes by itself.
+Utilization (`fill`) is a fraction, so servers with larger disks hold more. Garbage is not counted, because it is
+deleted anyway.
 """
 
 from __future__ import annotations
@@ -11,13 +12,13 @@ from heapq import heapify, heappop, heappush
 
 from dfs.ids import ServerId
 
-STEPS_MAX = 1000  # of the plan: the finest flow is this part of all that is stored
-THRESHOLD_DEFAULT = 0.1  # the spread that is left alone: 10 percentage points
+STEPS_MAX = 1000  # steps per plan; the smallest flow is 1/STEPS_MAX of all stored bytes
+THRESHOLD_DEFAULT = 0.1  # tolerated difference in utilization: 10 percentage points
 
 
 @dataclass(slots=True)
 class Filled:
-    """A server that takes part. Sizes are bytes; `stored` are its replicas, `free` what it can still take."""
+    """The space usage of one server: `stored` is the size of its replicas and `free` its free space, in bytes."""
 
     server_id: ServerId
     stored: int
@@ -32,7 +33,7 @@ class Filled:
         return (self.stored + size) / room if room > 0 else 1.0
 
     def stays_above(self, other: Filled, size: int) -> bool:
-        """Whether it is no emptier than the other after it gave it `size` bytes."""
+        """Return whether this server would be at least as full as `other` after moving `size` bytes to it."""
         return self._fill_with(-size) >= other._fill_with(size)
 
     def give(self, other: Filled, size: int) -> None:
@@ -42,7 +43,7 @@ class Filled:
 
 @dataclass(frozen=True, slots=True)
 class Flow:
-    """Bytes that shall go from `source` to `target`."""
+    """A planned transfer of `size` bytes from `source` to `target`."""
 
     source: ServerId
     target: ServerId
@@ -50,21 +51,21 @@ class Flow:
 
 
 def spread_of(servers: Iterable[Filled]) -> float:
-    """Return the difference between the fullest and the emptiest."""
+    """Return the difference in utilization between the fullest and the emptiest server."""
     fills = [server.fill for server in servers]
     return max(fills) - min(fills) if fills else 0.0
 
 
 def plan_balance(servers: Iterable[Filled], threshold: float) -> list[Flow]:
-    """Return flows after which no two servers differ by more than `threshold`, the largest first.
+    """Return flows, largest first, after which no two servers differ in utilization by more than `threshold`.
 
-    Each step takes from the fullest and gives to the emptiest, so that nobody gets what it must give away again.
+    Each step moves data from the fullest server to the emptiest, so no server receives data that it must pass on.
     """
     filled = {server.server_id: replace(server) for server in servers}
     total = sum(server.stored for server in filled.values())
     if len(filled) < 2 or not total:
         return []
-    step = -(-total // STEPS_MAX)  # rounded up: so many steps could move all there is
+    step = -(-total // STEPS_MAX)  # rounded up, so that STEPS_MAX steps could move everything
     down = [(-server.fill, server.server_id) for server in filled.values()]
     up = [(server.fill, server.server_id) for server in filled.values()]
     heapify(down)
@@ -85,10 +86,10 @@ def plan_balance(servers: Iterable[Filled], threshold: float) -> list[Flow]:
 
 
 class MoveBudget:
-    """How much of each flow may still be ordered in one turn, chunk by chunk.
+    """Tracks how much of each flow may still be ordered in one run.
 
-    Chunks are not cut to measure: one may exceed what is left of its flow, but never so that the server that gives is
-    emptier afterwards than the one that gets. Otherwise large chunks would go to and fro for ever.
+    Chunks move whole, so one may exceed the remainder of its flow, but only if the source stays at least as full as the
+    target. Otherwise large chunks would move back and forth forever.
     """
 
     def __init__(self, servers: Iterable[Filled], flows: Iterable[Flow]) -> None:
@@ -96,7 +97,7 @@ class MoveBudget:
         self._left = {(flow.source, flow.target): flow.size for flow in flows}
 
     def take(self, source: ServerId, target: ServerId, length: int) -> bool:
-        """Whether a chunk may go this way now; counts it if so."""
+        """Return whether a chunk may move from `source` to `target`, and charge it to the budget if so."""
         left = self._left.get((source, target), 0)
         if left <= 0 or not self._filled[source].stays_above(self._filled[target], length):
             return False
@@ -106,7 +107,7 @@ class MoveBudget:
 
 
 def _top(heap: list[tuple[float, ServerId]], sign: int, filled: Mapping[ServerId, Filled]) -> Filled:
-    """Return the first of the heap; entries from before a change of their server are thrown away."""
+    """Return the server at the top of the heap, discarding entries whose utilization is outdated."""
     while heap[0][0] != sign * filled[heap[0][1]].fill:
         heappop(heap)
     return filled[heap[0][1]]

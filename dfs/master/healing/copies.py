@@ -1,6 +1,7 @@
-"""What the leader has ordered to heal the cluster: chunks to copy, surplus replicas to delete, and how fast it goes.
+"""The leader's outstanding healing work: copy orders, surplus replicas awaiting deletion, and throughput.
 
-All of this is soft state of one leadership: a new leader plans anew from the map. Pure: moments are arguments.
+This is soft state for one leadership term: a new leader plans again from the chunk map. The module is pure; the current
+time is an argument.
 """
 
 from __future__ import annotations
@@ -15,23 +16,23 @@ from dfs.master.healing.repair import CopyLoad, CopyPlan
 from dfs.master.healing.survey import Work
 from dfs.net.parts import COPY_GAVE_WAY, CopyFailure
 
-RESEND_BEATS = 2  # heartbeats that do not mention an order before it is sent again
-UNSEEN_MAX_S = 15.0  # an order that is not mentioned for so long is lost, where heartbeats are not as seldom
-BACKOFF_BASE_S = 2.0  # after the first failure of a chunk; doubles with each more
+RESEND_BEATS = 2  # resend an order after this many heartbeats that do not list it
+UNSEEN_MAX_S = 15.0  # an order not listed in a heartbeat for this long is lost (longer if heartbeats are infrequent)
+BACKOFF_BASE_S = 2.0  # after a chunk's first failure; doubles with each further failure
 BACKOFF_MAX_S = 300.0
-SETBACKS_MAX = 50_000  # chunks whose failures are remembered
-TARGET_FAULTS = frozenset({"disk_full", "disk_failed", "internal", "chunk_exists"})  # its own, not a source's
-TRIMS_WAITING_MAX = 20_000  # unlisted replicas of one server that wait for their deletion
-RELIEFS_MAX = 10_000  # moves that arrived and whose old replica is not trimmed yet
+SETBACKS_MAX = 50_000  # maximum number of chunks with a failure history
+TARGET_FAULTS = frozenset({"disk_full", "disk_failed", "internal", "chunk_exists"})  # not the source's fault
+TRIMS_WAITING_MAX = 20_000  # per server: unlisted replicas awaiting deletion
+RELIEFS_MAX = 10_000  # completed moves whose source replica has not been trimmed yet
 WINDOW_S = 30.0
 UNKNOWN_S = -1.0
 
 
 class Healing:
-    """All that is under way. Call `reset` when leadership begins or ends."""
+    """All healing work in progress. Call `reset` when leadership begins or ends."""
 
     def __init__(self) -> None:
-        self.plan_more: Callable[[], Awaitable[object]] | None = None  # orders what waits for repair, if anything does
+        self.plan_more: Callable[[], Awaitable[object]] | None = None  # orders any pending repairs
         self.reset()
 
     def reset(self) -> None:
@@ -39,11 +40,11 @@ class Healing:
         self.trims = SurplusReplicas()
         self.repairs = CopyMeter()
         self.moves = CopyMeter()
-        self.is_settled = False  # balance can move nothing more, though fills differ
-        self.reliefs: dict[ChunkHandle, ServerId] = {}  # which replica of a moved chunk shall go
+        self.is_settled = False  # balancing cannot move anything more, although utilization still differs
+        self.reliefs: dict[ChunkHandle, ServerId] = {}  # moved chunk -> the source server, whose replica is trimmed
 
     def forget_server(self, server_id: ServerId) -> None:
-        """Drop the orders of a daemon that begins: it knows none, and will report what it holds."""
+        """Drop the orders of a restarted or removed server. A restarted server has lost them and will report again."""
         self.copies.drop_target(server_id)
         self.trims.drop_server(server_id)
 
@@ -53,9 +54,10 @@ class Healing:
 
 @dataclass(slots=True)
 class CopyOrder:
-    """A plan under way. `seen_s`: when its server last showed that it knows it, or when it was sent first.
+    """An outstanding copy order.
 
-    `is_hastened`: it became urgent afterwards. That its server mentions it does not say that the server knows that.
+    `seen_s` is when the target last listed the order in a heartbeat, or when the order was created. `is_hastened` means
+    that the order became urgent later; a heartbeat that lists the order does not confirm that the target knows this.
     """
 
     plan: CopyPlan
@@ -67,7 +69,7 @@ class CopyOrder:
 
 @dataclass(slots=True)
 class Setback:
-    """What failed about a chunk. Forgotten when a copy of it succeeds."""
+    """The failure history and backoff of one chunk. It is cleared when a copy succeeds."""
 
     count: int = 0
     until_s: float = 0.0
@@ -76,10 +78,9 @@ class Setback:
 
 
 class CopyOrders:
-    """The orders to copy, one at a time for a chunk. Rule 1: only the methods below change it.
+    """The outstanding copy orders, at most one per chunk.
 
-    An order ends when the server reports the replica or a failure, when it dies or starts anew, or when it stops
-    mentioning the order.
+    An order ends when its target reports the replica or a failure, dies, restarts, or stops listing the order.
     """
 
     def __init__(self) -> None:
@@ -97,14 +98,14 @@ class CopyOrders:
         return iter(self._by_handle.values())
 
     def is_for(self, server_id: ServerId, handle: ChunkHandle) -> bool:
-        """Whether this server is to have a copy of this chunk."""
+        """Return whether this server has an order to copy this chunk."""
         return handle in self._orders.get(server_id, ())
 
     def of(self, server_id: ServerId) -> Collection[CopyOrder]:
         return self._orders.get(server_id, {}).values()
 
     def load(self) -> CopyLoad:
-        """Return what servers have to do with these orders."""
+        """Return the load that these orders put on each server."""
         load = CopyLoad()
         for order in self:
             load.add(order.plan.target, order.plan.sources[0], order.plan.chunk.length)
@@ -114,7 +115,7 @@ class CopyOrders:
         return self._setbacks.get(handle)
 
     def is_barred(self, handle: ChunkHandle, now_s: float) -> bool:
-        """Whether it failed so recently that it has to wait."""
+        """Return whether the chunk is in backoff after a recent failure."""
         setback = self._setbacks.get(handle)
         return setback is not None and now_s < setback.until_s
 
@@ -124,8 +125,7 @@ class CopyOrders:
         self._by_handle[plan.handle] = order
 
     def take_due(self, server_id: ServerId) -> list[CopyOrder]:
-        """Return the orders to send now, urgent ones first: new ones, those that the server seems not to know, and
-        those that became urgent."""
+        """Return the orders to send now, urgent ones first: new, unacknowledged and newly urgent orders."""
         due = [
             order
             for order in self.of(server_id)
@@ -144,14 +144,14 @@ class CopyOrders:
                 order.beats_unseen += 1
 
     def finish(self, server_id: ServerId, handles: Iterable[ChunkHandle]) -> list[CopyOrder]:
-        """Hear which replicas a server has got; return the orders that are done with that."""
+        """Complete and return the orders for the replicas that a server has added."""
         done = [order for handle in handles if (order := self._pop(server_id, handle)) is not None]
         for order in done:
             self._setbacks.pop(order.plan.handle, None)
         return done
 
     def fail(self, server_id: ServerId, failures: Iterable[CopyFailure], now_s: float) -> list[CopyOrder]:
-        """Hear which orders came to nothing; return those that failed."""
+        """Remove the orders that a server could not execute; return those that failed rather than were preempted."""
         failed = []
         for failure in failures:
             order = self._pop(server_id, failure.handle)
@@ -166,23 +166,23 @@ class CopyOrders:
         return failed
 
     def hasten(self, order: CopyOrder) -> None:
-        """Tell its server that the chunk has become urgent, with every answer until the order ends: one may be lost."""
+        """Mark an order as urgent. It is resent in every reply until it ends, because replies can be lost."""
         order.plan = replace(order.plan, is_urgent=True)
         order.is_hastened = True
 
     def drop_target(self, server_id: ServerId) -> int:
-        """Forget the orders of a server that died or started anew; return how many there were."""
+        """Drop the orders of a server that died or restarted; return how many there were."""
         orders = list(self._orders.get(server_id, {}))
         for handle in orders:
             self._pop(server_id, handle)
         return len(orders)
 
     def drop(self, order: CopyOrder) -> None:
-        """Forget an order that is no longer wanted."""
+        """Drop an order that is no longer needed."""
         self._pop(order.plan.target, order.plan.handle)
 
     def drop_if_lost(self, order: CopyOrder, now_s: float, unseen_max_s: float = UNSEEN_MAX_S) -> bool:
-        """Forget an order that its server has not mentioned for too long, and note that; return whether it was so."""
+        """Drop an order as failed if its target has not listed it for too long; return whether it was dropped."""
         if now_s - order.seen_s <= unseen_max_s:
             return False
         if self._pop(order.plan.target, order.plan.handle) is None:
@@ -201,7 +201,7 @@ class CopyOrders:
 
     def _note(self, handle: ChunkHandle, now_s: float) -> Setback:
         setback = self._setbacks.pop(handle, None) or Setback()
-        self._setbacks[handle] = setback  # the latest last
+        self._setbacks[handle] = setback  # reinsert to keep the dict ordered by last failure
         setback.count += 1
         setback.until_s = now_s + min(BACKOFF_MAX_S, BACKOFF_BASE_S * 2 ** min(setback.count - 1, 16))
         while len(self._setbacks) > SETBACKS_MAX:
@@ -209,17 +209,17 @@ class CopyOrders:
         return setback
 
     def check_invariants(self) -> None:
-        """Raise AssertionError unless both tables say the same. For tests."""
+        """Assert that the two indexes of the orders agree. Used by tests."""
         listed = {handle: order for orders in self._orders.values() for handle, order in orders.items()}
-        assert listed == self._by_handle, "the orders by server are not those by chunk"
-        assert all(self._orders.values()), "a server without orders is kept"
+        assert listed == self._by_handle, "the per-server and per-chunk indexes disagree"
+        assert all(self._orders.values()), "the per-server index has an empty entry"
 
 
 class SurplusReplicas:
-    """Replicas that were unlisted because there are more than enough. Rule 1: only the methods below change it.
+    """Surplus replicas that were removed from the chunk map (unlisted) and await deletion.
 
-    They are unlisted at once, so that clients are not sent there any more, and deleted after the grace of garbage, for
-    those that are on their way. They are whole all that time: when a chunk comes to need one, it is listed again.
+    They are unlisted immediately, so that no new reader is sent to them, and deleted after `garbage_grace`, so that
+    reads in progress can finish. They stay intact until then, and are listed again if the chunk needs them.
     """
 
     def __init__(self) -> None:
@@ -229,13 +229,13 @@ class SurplusReplicas:
         return sum(map(len, self._due_s.values()))
 
     def __iter__(self) -> Iterator[tuple[ServerId, ChunkHandle, float]]:
-        """Yield (server, chunk, when it may be deleted) of a snapshot."""
+        """Yield (server, chunk, earliest deletion time). The collection may be modified during iteration."""
         for server_id, handles in list(self._due_s.items()):
             for handle, due_s in list(handles.items()):
                 yield server_id, handle, due_s
 
     def due(self, now_s: float) -> Iterator[tuple[ServerId, ChunkHandle, float]]:
-        """Yield those that may be deleted now, of a snapshot: the oldest, for all of them wait equally long."""
+        """Yield the entries that may be deleted now. All wait equally long, so these are each server's oldest."""
         for server_id, handles in list(self._due_s.items()):
             for handle, due_s in list(takewhile(lambda item: item[1] <= now_s, handles.items())):
                 yield server_id, handle, due_s
@@ -246,13 +246,13 @@ class SurplusReplicas:
     def add(self, server_id: ServerId, handle: ChunkHandle, due_s: float) -> None:
         handles = self._due_s.setdefault(server_id, {})
         handles.pop(handle, None)
-        handles[handle] = due_s  # the latest last
+        handles[handle] = due_s  # reinsert to keep the dict ordered by due time
 
     def holds(self, server_id: ServerId, handle: ChunkHandle) -> bool:
         return handle in self._due_s.get(server_id, ())
 
     def servers_of(self, handle: ChunkHandle) -> set[ServerId]:
-        """Return the servers on which a replica of this chunk waits for its deletion."""
+        """Return the servers on which a replica of this chunk awaits deletion."""
         return {server_id for server_id, handles in self._due_s.items() if handle in handles}
 
     def is_due(self, server_id: ServerId, handle: ChunkHandle, now_s: float) -> bool:
@@ -269,7 +269,7 @@ class SurplusReplicas:
 
 
 class CopyMeter:
-    """Counts finished copies. Rule 1: only `note` changes it."""
+    """Counts finished copies and measures their throughput."""
 
     def __init__(self) -> None:
         self.count = self.size = self.failed_count = 0
@@ -286,14 +286,14 @@ class CopyMeter:
         self._forget(now_s)
 
     def rate(self, now_s: float) -> float:
-        """Return bytes per second over the window, as far as there is one; 0.0 when nothing was copied in it."""
+        """Return the bytes per second over the last `WINDOW_S` seconds at most, or 0.0 if nothing was copied."""
         self._forget(now_s)
         if not self._window:
             return 0.0
         return sum(size for _, size in self._window) / max(1.0, now_s - self._window[0][0])
 
     def eta_s(self, left: int, now_s: float) -> float:
-        """Return the seconds that `left` bytes take at this rate, `UNKNOWN_S` when nothing moves."""
+        """Return the seconds needed for `left` bytes at the current rate, or `UNKNOWN_S` if the rate is zero."""
         if left <= 0:
             return 0.0
         rate = self.rate(now_s)

@@ -1,7 +1,7 @@
-"""The duties that heal: repair (re-replication), surplus, balance, and forgetting servers that were replaced.
+"""Background tasks for healing: re-replication, trimming surplus replicas, balancing, and removing replaced servers.
 
-Each asks the pure planners and records orders, which chunk servers get in the answers to their heartbeats
-(dfs.master.reports). `Removal` takes a server out of the replicated state, in steps that may be repeated.
+The tasks call the pure planners and record orders, which chunk servers receive in heartbeat replies
+(dfs.master.reports). `Removal` removes a server from the replicated state in idempotent steps.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from dfs.master.state import commands as c
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net.parts import ReplicaReport
 
-PLANNED_PER_SLICE = 100  # chunks planned between two breaths: about 3 ms
-PLANNED_MAX = 2_000  # chunks looked at in one turn of a duty
-STUCK_MAX = 200  # chunks of a bucket that find no place, one after the other, before it is the turn of the next bucket
-REFILLED_MAX = 300  # chunks looked at for a heartbeat of a server that has little left to copy
-SWEPT_PER_SLICE = 200  # orders and unlisted replicas judged between two breaths: about 3 ms
-TRIMS_PER_TURN = 500  # surplus replicas unlisted in one turn
-UNSEEN_BEATS_MAX = 5  # an order comes with one heartbeat's answer, and is mentioned in the next one, if none is lost
-IDLE_TURNS_MAX = 5  # turns of balance without a move that could be made, before it is as even as it gets
-TRIM_WAIT_BEATS = 5  # heartbeats that an unlisted replica is kept at the least, whatever the grace of garbage
-REMOVAL_ROUNDS_MAX = 3  # commits that were on their way may name the server once more
+PLANNED_PER_SLICE = 100  # chunks planned between two yields to the event loop: about 3 ms
+PLANNED_MAX = 2_000  # chunks examined per task run
+STUCK_MAX = 200  # move on to the next bucket after this many consecutive chunks find no target
+REFILLED_MAX = 300  # chunks examined during the heartbeat of a server that is running out of copy orders
+SWEPT_PER_SLICE = 200  # orders or unlisted replicas checked between two yields to the event loop: about 3 ms
+TRIMS_PER_TURN = 500  # surplus replicas unlisted per run
+UNSEEN_BEATS_MAX = 5  # heartbeats before an order counts as lost; normally the next heartbeat lists it
+IDLE_TURNS_MAX = 5  # balancing runs without a possible move, after which the cluster counts as settled
+TRIM_WAIT_BEATS = 5  # minimum heartbeat intervals that an unlisted replica is kept, regardless of garbage_grace
+REMOVAL_ROUNDS_MAX = 3  # commits in flight may list the server again
 
 NO_SETBACK = Setback()
 
@@ -46,17 +46,17 @@ log = get_logger(__name__)
 
 
 class Ordering:
-    """Turns what waits into orders, as far as servers have places."""
+    """Turns the backlog of chunks into copy orders, within the servers' capacity."""
 
     def __init__(self, state: MasterState, monitor: ReplicationMonitor, rng: random.Random) -> None:
         self._state, self._monitor, self._rng = state, monitor, rng
         self._healing, self._clock = monitor.healing, monitor.clock
-        self.lock = asyncio.Lock()  # two plans at once would not see each other's load
+        self.lock = asyncio.Lock()  # concurrent plans would not see each other's load
 
     async def order(self, *works: Work, budget: MoveBudget | None = None, seen_max: int = PLANNED_MAX) -> int:
-        """Plan copies for chunks that wait for these works, the most important first; return how many were ordered.
+        """Order copies for chunks that need one of `works`, by priority; return the number of orders.
 
-        At most `seen_max` chunks are looked at.
+        At most `seen_max` chunks are examined.
         """
         seen = count = 0
         if not self._monitor.waiting(*works):
@@ -65,7 +65,7 @@ class Ordering:
             server_set, load = self._monitor.server_set(), self._healing.copies.load()
             for bucket in self._monitor.waiting(*works):
                 postponed: list[ChunkHandle] = []
-                stuck_from = 0  # how many of these there were when a chunk found a place last
+                stuck_from = 0  # len(postponed) when a chunk last found a target
                 while seen < seen_max and len(postponed) - stuck_from < STUCK_MAX:
                     if not (handles := self._monitor.take(bucket, PLANNED_PER_SLICE)):
                         break
@@ -84,12 +84,12 @@ class Ordering:
     def _candidates(
         self, handles: Iterable[ChunkHandle], bucket: Bucket, budget: MoveBudget | None, postponed: list[ChunkHandle]
     ) -> Iterator[CopyCandidate]:
-        """Yield what may be ordered now; what has to wait is `postponed`."""
+        """Yield the chunks that can be ordered now, and append those that must wait to `postponed`."""
         copies = self._healing.copies
         for handle in handles:
             chunk = self._state.chunk(handle)
             if chunk is None or handle in copies:
-                continue  # gone, or under way: if more is needed then, the next walk finds it
+                continue  # deleted or already being copied; the next scan finds any remaining work
             is_too_much = bucket.work is Work.MOVE and not (
                 budget is not None and budget.take(bucket.source, bucket.target, chunk.length)
             )
@@ -103,13 +103,13 @@ class Ordering:
                 bucket.work,
                 bucket.source or None,
                 bucket.target or None,
-                setback.targets | self._healing.trims.servers_of(handle),  # listed again rather than fetched
+                setback.targets | self._healing.trims.servers_of(handle),  # relist rather than copy there
                 setback.sources,
             )
 
 
 class RepairDuty:
-    """Bring every chunk to its goal again, the most endangered first."""
+    """Re-replicates under-replicated chunks, starting with those most at risk."""
 
     name = "repair"
 
@@ -123,7 +123,7 @@ class RepairDuty:
         self._healing.plan_more = self.refill
 
     async def refill(self) -> None:
-        """Order more for servers that have little left; look again at once when nobody has anything left."""
+        """Plan more copies for servers that are running out of orders; rescan immediately if no orders remain."""
         if self._turn.locked():
             return
         if self._monitor.waiting(Work.COPY):
@@ -140,7 +140,7 @@ class RepairDuty:
             self._tell(survey)
 
     async def _sweep(self) -> None:
-        """End orders that lost their server or their sense; tell servers what has become urgent."""
+        """Drop orders that are lost, obsolete or for an unavailable target, and escalate those that became urgent."""
         copies = self._healing.copies
         if not len(copies):
             return
@@ -160,7 +160,7 @@ class RepairDuty:
                 await asyncio.sleep(0)
 
     def _tell(self, survey: Survey) -> None:
-        """Log the begin and the end of a repair, not every turn of it."""
+        """Log when repair starts and ends, rather than on every run."""
         is_waiting = sum(survey.waiting) > 0
         if is_waiting != self._was_waiting:
             none, one, more = survey.waiting
@@ -170,7 +170,7 @@ class RepairDuty:
 
 
 class SurplusDuty:
-    """Unlist replicas above the goal, and have them deleted when nobody can be reading them any more."""
+    """Unlists replicas above the replication goal, and deletes them once no client can still be reading them."""
 
     name = "surplus"
 
@@ -214,11 +214,11 @@ class SurplusDuty:
             log.info("surplus_unlisted", server=server_set[server_id].name, count=len(handles))
 
     async def _settle(self) -> None:
-        """List again what is needed after all; hand on what is due."""
+        """Relist surplus replicas that are needed again, and queue delete orders for those that are due."""
         now_s, trims = self._clock.monotonic(), self._healing.trims
         if not len(trims):
             return
-        await self._leadership.barrier(Deadline.after(self._wait_s))  # a deposed leader must not have replicas deleted
+        await self._leadership.barrier(Deadline.after(self._wait_s))  # a deposed leader must not order deletions
         books, server_set = self._reports.books(), self._monitor.server_set()
         needed: dict[ServerId, list[c.ReplicaChange]] = defaultdict(list)
         survey = self._monitor.survey
@@ -229,9 +229,9 @@ class SurplusDuty:
                 await asyncio.sleep(0)
             server, book = server_set.get(server_id), books.get(server_id)
             if server is None or not server.availability.is_live:
-                continue  # it is judged when it is back
+                continue  # checked when the server returns
             if book is not None and not (is_short or book.room or handle in book):
-                continue  # as many orders as it may have are on their way: no need to judge this one yet
+                continue  # the server's delete queue is full, so this one can wait
             chunk = self._state.chunk(handle)
             if chunk is None or server_id in chunk.servers:
                 trims.drop(server_id, handle)
@@ -245,12 +245,12 @@ class SurplusDuty:
         for server_id, changes in needed.items():
             for batch in batches(changes):
                 for change in batch:
-                    trims.drop(server_id, change.handle)  # first: an order to delete it must not go out meanwhile
+                    trims.drop(server_id, change.handle)  # first, so that no delete order is sent during the proposal
                 await self._reports.correct(server_id, batch)
             log.info("surplus_listed_again", server_id=server_id, count=len(changes))
 
     def _keep(self, server_id: ServerId, handle: ChunkHandle, chunk: ChunkView, judgement: Judgement) -> None:
-        """Take back an order to delete what a chunk needs: an order to copy it there keeps it, or fetches it again."""
+        """Cancel a sent delete order with a copy order, which makes the server keep the replica or fetch it again."""
         if len(judgement.kept) < chunk.goal and handle not in self._healing.copies:
             sources = tuple(member.server_id for member in judgement.live) or (server_id,)
             plan = CopyPlan(handle, chunk, Work.COPY, server_id, sources, is_urgent=True)
@@ -258,7 +258,7 @@ class SurplusDuty:
 
 
 class BalanceDuty:
-    """Move chunks from the fullest servers to the emptiest, and out of crowded racks, while nothing needs repair."""
+    """Moves chunks from full to empty servers and spreads them across racks, while no repair is pending."""
 
     name = "balance"
 
@@ -291,7 +291,7 @@ class BalanceDuty:
         await self._end(bool(flows))
 
     async def _end(self, has_flows: bool) -> None:
-        """A balance that was asked for ends when nothing is left to move, or nothing can be moved."""
+        """End manually started balancing when nothing is left to move or nothing can be moved."""
         mode, _ = self._state.balance
         if mode == c.BALANCE_ASKED and not self._is_moving() and (not has_flows or self._healing.is_settled):
             await self._leadership.propose_or_raise(c.SetBalance(c.BALANCE_AUTOMATIC))
@@ -301,7 +301,7 @@ class BalanceDuty:
         return bool(self._healing.reliefs) or any(order.plan.work is Work.MOVE for order in self._healing.copies)
 
     def _forget_reliefs(self, server_set: ServerSet) -> None:
-        """Drop the notes on moved chunks that have no replica to spare (any more)."""
+        """Drop the records of moved chunks that no longer have a surplus replica on the source."""
         for handle, server_id in list(self._healing.reliefs.items()):
             chunk = self._state.chunk(handle)
             is_open = chunk and server_id in chunk.servers and judge(chunk.servers, chunk.goal, server_set).surplus
@@ -310,7 +310,7 @@ class BalanceDuty:
 
 
 class ReplacedDuty:
-    """Forget servers that another identity has replaced at their address, once no chunk needs them."""
+    """Removes dead servers whose address now belongs to a different server ID, once no chunk depends on them."""
 
     name = "replaced"
 
@@ -332,33 +332,33 @@ class ReplacedDuty:
             if is_dead and server.address in alive:
                 try:
                     await self._removal.forget(server.server_id, is_forced=False)
-                except Conflict:  # some chunk has no other replica yet: repair first
+                except Conflict:  # a chunk has its only replica there
                     continue
                 log.info("replaced_server_forgotten", server=server.name, address=server.address)
 
 
 class Removal:
-    """Removes servers on behalf of administrators and duties."""
+    """Removes chunk servers from the replicated state, for administrators and for `ReplacedDuty`."""
 
     def __init__(self, state: MasterState, leadership: Leadership, is_dead: Callable[[RegisteredServer], bool]) -> None:
         self._state, self._leadership, self._is_dead = state, leadership, is_dead
-        self._turn = asyncio.Lock()  # two at once would each take the other's replicas for what is left
+        self._turn = asyncio.Lock()  # concurrent removals would each count on the other server's replicas
 
     def only_there(self, server_id: ServerId) -> int:
         """Count the chunks that have their only registered replica on this server."""
         return sum(row.count for row in self._state.chunks.sets_on(server_id) if len(row.servers) == 1)
 
     async def forget(self, server_id: ServerId, *, is_forced: bool) -> tuple[int, int]:
-        """Forget a server; return how many replicas the map forgot with it, and how many chunks and tails are lost.
+        """Remove a server; return the number of replicas dropped from the map, and of chunks and tails lost.
 
-        Raise `Conflict` when chunks have their only replica there, unless `is_forced`, or when it comes back meanwhile.
+        Raise `Conflict` if it holds the only replica of a chunk, unless `is_forced`, or if it returns during removal.
         """
         async with self._turn:
             lost = self.only_there(server_id)
             if lost and not is_forced:
                 raise Conflict(
-                    f"{lost} chunks have their only registered replica on it; bring it back, or wait for the repair. To"
-                    " give these chunks up, and the files that use them, force the removal"
+                    f"{lost} chunks have their only registered replica on it; restart it, or wait for repair. To "
+                    "discard these chunks and lose the files that use them, force the removal"
                 )
             count = 0
             for _ in range(REMOVAL_ROUNDS_MAX):
@@ -387,14 +387,14 @@ class Removal:
         return len(found)
 
     def _is_last(self, handle: ChunkHandle) -> bool:
-        """Whether only one replica is left by now; then the server cannot be forgotten, which is said at the end."""
+        """Return whether only one replica is left. It stays in the map, so the final `ForgetServer` command fails."""
         chunk = self._state.chunk(handle)
         return chunk is not None and len(chunk.servers) == 1 and not chunk.is_inline
 
     async def _leave_chains(self, server_id: ServerId) -> int:
-        """Give up its part of open tails that no running server can seal; return how many of them go with it.
+        """Remove the server from open tails that no live server can seal; return how many tails are lost.
 
-        The others are sealed by the leader, which takes a moment: until then the server cannot be forgotten.
+        The leader seals the other tails shortly; until then, the server cannot be removed.
         """
         stuck = []
         for tail in self._state.tails.all():

@@ -1,7 +1,7 @@
-"""Which replicas go: the delete orders of each chunk server, the plan that fills them, and what no file has yet.
+"""Garbage collection: per-server delete orders, their planning, and the tracking of uncommitted chunks.
 
-An order stands until the server confirms it (`Heartbeat.removed`); unconfirmed ones are sent again after a pause. All
-of this is soft state of one leadership. Pure: moments are arguments.
+An order is pending until the server confirms it in `Heartbeat.removed`, and is resent after a delay. This is soft state
+for one leadership term. The module is pure; the current time is an argument.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.views import GarbageChunk
 from dfs.net.parts import ReplicaReport
 
-ORDERS_WAITING_MAX = 5_000  # in the book of one server; the rest stays garbage in the state until there is room
-RESEND_AFTER_S = 10.0  # a confirmation travels in one of the next heartbeats; a busy disk may need a few
-UNCLAIMED_MAX = 100_000  # chunks; the servers tell of others again in their next full report
-SCAN_MAX = 10_000  # garbage chunks looked at in one turn of the duty: about 5 ms
+ORDERS_WAITING_MAX = 5_000  # per server; further garbage stays in the state until the queue has room
+RESEND_AFTER_S = 10.0  # confirmations arrive in a later heartbeat; a busy disk may need several
+UNCLAIMED_MAX = 100_000  # chunks tracked; any others reappear in the next full report
+SCAN_MAX = 10_000  # garbage chunks examined per task run: about 5 ms
 
 
 @dataclass(slots=True)
@@ -28,7 +28,7 @@ class _Order:
 
 
 class DeleteOrders:
-    """The delete orders of one chunk server. Rule 1: only the methods below change it."""
+    """The queue of pending delete orders for one chunk server."""
 
     def __init__(self) -> None:
         self._orders: dict[ChunkHandle, _Order] = {}
@@ -37,11 +37,11 @@ class DeleteOrders:
         return len(self._orders)
 
     def __contains__(self, handle: ChunkHandle) -> bool:
-        """Whether an order stands; it may have to wait for its time, which a later `add` can only bring forward."""
+        """Return whether an order is pending. It may not be due yet; a later `add` can only make it due earlier."""
         return handle in self._orders
 
     def was_sent(self, handle: ChunkHandle) -> bool:
-        """Whether the server may have read an order to delete this, and has not confirmed it yet."""
+        """Return whether a delete order for this chunk was sent and is not yet confirmed."""
         order = self._orders.get(handle)
         return order is not None and order.is_sent
 
@@ -50,7 +50,7 @@ class DeleteOrders:
         return ORDERS_WAITING_MAX - len(self._orders)
 
     def add(self, replica: ReplicaReport, not_before_s: float) -> None:
-        """Take an order in; when the book is full it is dropped, and the next report or turn brings it again."""
+        """Queue an order. If the queue is full, drop it; the next report or task run adds it again."""
         order = self._orders.get(replica.handle)
         if order is None and self.room > 0:
             self._orders[replica.handle] = _Order(replica, not_before_s)
@@ -66,7 +66,7 @@ class DeleteOrders:
     ) -> tuple[ChunkHandle, ...]:
         """Return at most `limit` orders to send now.
 
-        Those no longer wanted by the state of this moment are dropped; where that is not known (None), they wait.
+        An order is dropped if `is_still_wanted` returns False, and postponed if it returns None.
         """
         due = list(islice((order for order in self._orders.values() if order.not_before_s <= now_s), limit))
         sent = []
@@ -84,7 +84,7 @@ class DeleteOrders:
 
 @dataclass(frozen=True, slots=True)
 class GarbagePlan:
-    """`orders`: what to put into the books. `resume_at`: where the next turn goes on; 0 = from the oldest again."""
+    """The delete orders to queue per server, and the index at which the next run resumes (0 for the oldest entry)."""
 
     orders: Mapping[ServerId, list[ChunkHandle]]
     resume_at: int
@@ -98,10 +98,10 @@ def plan_garbage(
     collect_until_ms: int,
     start_at: int,
 ) -> GarbagePlan:
-    """Plan deletes for live servers, of garbage (oldest first) from before `collect_until_ms` (now minus grace).
+    """Plan deletions on live servers for garbage released before `collect_until_ms` (now minus the grace period).
 
-    `garbage` begins at entry number `start_at`. A turn looks at `SCAN_MAX` entries, so that the garbage of servers that
-    are gone for good never keeps younger garbage of the others waiting.
+    `garbage` is ordered oldest first and begins at index `start_at`. Each run examines `SCAN_MAX` entries and the next
+    resumes there, so that garbage on permanently dead servers cannot block newer garbage on other servers.
     """
     orders: dict[ServerId, list[ChunkHandle]] = {}
     seen = 0
@@ -120,15 +120,15 @@ def plan_garbage(
 
 
 class Unclaimed:
-    """What servers hold and no file has (yet): chunks of puts that go on, or will never end; in the order heard.
+    """Chunks that servers hold but no file references, from puts that are in progress or were interrupted.
 
-    A chunk that its servers have lost is kept in mind, too: a file may still come that has it. Rule 1: only the methods
-    below change it.
+    Entries are kept in the order reported. A chunk stays tracked after its servers lose it, because a commit may still
+    reference it.
     """
 
     def __init__(self) -> None:
         self._found: dict[ChunkHandle, tuple[int, tuple[ServerId, ...]]] = {}  # length, servers
-        self.is_partial = False  # there were more than could be kept in mind
+        self.is_partial = False  # some chunks were not tracked because of UNCLAIMED_MAX
 
     def __contains__(self, handle: ChunkHandle) -> bool:
         return handle in self._found
@@ -137,7 +137,7 @@ class Unclaimed:
         return self._found.get(handle, (0, ()))[1]
 
     def note(self, server_id: ServerId, handle: ChunkHandle, length: int) -> None:
-        """Hear that a server holds a chunk."""
+        """Record that a server holds a chunk."""
         _, servers = self._found.get(handle, (0, ()))
         if handle not in self._found and len(self._found) >= UNCLAIMED_MAX:
             self.is_partial = True
@@ -145,23 +145,23 @@ class Unclaimed:
             self._found[handle] = length, (*servers, server_id)
 
     def watch(self, handle: ChunkHandle) -> None:
-        """Keep a chunk in mind, whoever holds it."""
+        """Track a chunk even if no server has reported it."""
         if len(self._found) < UNCLAIMED_MAX // 2:
             self._found.setdefault(handle, (0, ()))
 
     def remove(self, server_id: ServerId, handle: ChunkHandle) -> None:
-        """Hear that a server no longer holds a chunk."""
+        """Record that a server no longer holds a chunk."""
         self.watch(handle)
         if handle in self._found:
             length, servers = self._found[handle]
             self._found[handle] = length, tuple(known for known in servers if known != server_id)
 
     def drop(self, handle: ChunkHandle) -> None:
-        """Forget a chunk: a file has it, or can have it no more."""
+        """Stop tracking a chunk that was committed or can no longer be committed."""
         self._found.pop(handle, None)
 
     def drop_server(self, server_id: ServerId) -> None:
-        """Forget what a server holds: it begins anew, or is gone."""
+        """Forget the replicas of a server that restarted or was removed."""
         for handle in [handle for handle, (_, servers) in self._found.items() if server_id in servers]:
             self.remove(server_id, handle)
 
@@ -170,12 +170,12 @@ class Unclaimed:
         self.is_partial = False
 
     def slices(self, size: int) -> Iterator[list[ChunkHandle]]:
-        """Yield all chunks of this moment in pieces; changes in between are allowed."""
+        """Yield the current handles in batches. The collection may be modified between batches."""
         handles = iter(list(self._found))
         while piece := list(islice(handles, size)):
             yield piece
 
     def space(self, is_claimed: Callable[[ChunkHandle], bool]) -> tuple[int, int]:
-        """Return how many chunks there are, and their bytes on all servers; not of those that files have got since."""
+        """Return the number of chunks and the total size of their replicas, excluding chunks committed since."""
         rest = [found for handle, found in self._found.items() if found[1] and not is_claimed(handle)]
         return len(rest), sum(length * len(servers) for length, servers in rest)

@@ -1,7 +1,7 @@
-"""The leader's newest look at all chunks: the survey of the replica sets, and the chunks that wait for work.
+"""The leader's latest survey of replication health, and the backlog of chunks that need work.
 
-The tallies tell how many chunks wait for what; the map is walked only when they tell of chunks that the backlog does
-not have. So a healthy cluster of a million chunks costs a look at its replica sets, and nothing for each chunk.
+Per-replica-set counts show how many chunks need each kind of work. The chunk map is scanned only if the counts exceed
+what the backlog holds, so checking a healthy cluster costs one step per replica set and nothing per chunk.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED
 
-BUCKET_MAX = 20_000  # chunks of one bucket that are kept in mind; the next walk finds the rest
-MOVES_MAX = 500  # likewise of chunks that may take one flow of balance
-LOW_WATER = 200  # chunks of a bucket that are left, below which a walk is worth while, if the tallies tell of more
-KNOWN_PER_PIECE = 4_000  # chunks that are known already, looked at again between two breaths
-PAUSE_FACTOR = 8  # a look that took a while is not taken again before so many times that while
+BUCKET_MAX = 20_000  # chunks kept per bucket; the next scan finds the rest
+MOVES_MAX = 500  # the same limit for the bucket of one balancing flow
+LOW_WATER = 200  # rescan when a bucket has fewer chunks left and the counts show more
+KNOWN_PER_PIECE = 4_000  # backlog chunks rechecked between two yields to the event loop
+PAUSE_FACTOR = 8  # after a survey or scan, wait this multiple of its duration before the next
 
 log = get_logger(__name__)
 
 
 class ReplicationMonitor:
-    """Knows what waits, as of the last look. Call `reset` when leadership begins or ends."""
+    """Holds the latest survey and the backlog of chunks. Call `reset` when leadership begins or ends."""
 
     def __init__(
         self, state: MasterState, view: ClusterView, reports: Reports, healing: Healing, leadership: Leadership
@@ -45,10 +45,10 @@ class ReplicationMonitor:
         self.survey: Survey | None = None
         self.flows: Mapping[ServerId, Sequence[ServerId]] = {}
         self._backlog: dict[Bucket, dict[ChunkHandle, None]] = {}
-        self._untried: Counter[Bucket] = Counter()  # of these, since the last walk: they come first
+        self._untried: Counter[Bucket] = Counter()  # chunks not tried since the last scan; they are first in line
         self._not_before_s = 0.0
         self._walk_not_before_s = 0.0
-        self._next_piece = 0  # of the map, where the next walk begins
+        self._next_piece = 0  # the chunk map batch at which the next scan starts
 
     def server_set(self) -> ServerSet:
         now_s, wall_ms = self.clock.monotonic(), max(self.clock.wall_ms(), self._state.clock_ms)
@@ -57,14 +57,14 @@ class ReplicationMonitor:
         return make_server_set(self._state.servers(), self._view, now_s, wall_ms, repair_after_s, *told)
 
     def threshold(self) -> float | None:
-        """Return the spread of fills that balance is to leave, None when nothing is to be balanced."""
+        """Return the tolerated difference in utilization, or None if balancing is off."""
         mode, threshold_ppm = self._state.balance
         if mode == BALANCE_ASKED:
             return threshold_ppm / 1_000_000
         return THRESHOLD_DEFAULT if self.config.balance and mode != BALANCE_STOPPED else None
 
     def fills(self, server_set: ServerSet | None = None) -> list[Filled]:
-        """Return how full each server is that takes part in balance, as if all copies and moves under way had ended."""
+        """Return the usage of each server that takes part in balancing, as if all outstanding orders had finished."""
         if self.survey is None:
             return []
         shifted: Counter[ServerId | None] = Counter()
@@ -83,7 +83,7 @@ class ReplicationMonitor:
         return fills
 
     async def look(self, under_way: Collection[ChunkHandle] = ()) -> Survey:
-        """Survey all replica sets; walk the chunk map if more waits than is known. `under_way`: chunks being copied."""
+        """Survey all replica sets, and scan the map if the backlog is incomplete. `under_way`: chunks being copied."""
         if self.survey is not None and self.clock.monotonic() < self._not_before_s:
             return self.survey
         survey = Survey(self.server_set(), self.flows)
@@ -110,16 +110,16 @@ class ReplicationMonitor:
         return any(self._known(bucket) + flying[bucket] < survey.counts[bucket] for bucket in short)
 
     def _left(self, bucket: Bucket) -> int:
-        """Return how many chunks are to be tried: copies may have no place for those known, and one for others."""
+        """Return how many chunks are left to try. For repairs, only untried ones count: the others found no target."""
         return self._untried[bucket] if bucket.work is Work.COPY else self._known(bucket)
 
     def _known(self, bucket: Bucket) -> int:
         return len(self._backlog.get(bucket, ()))
 
     async def _walk(self, survey: Survey) -> None:
-        """Look chunks up until all that wait are known, or as many as are kept in mind.
+        """Scan the chunk map until the backlog has all chunks that need work, or is full.
 
-        The next walk begins where this one ended: so a repair that takes many walks sees the map once, not once a walk.
+        The next scan resumes where this one ended, so a repair that needs many scans reads the map only once in total.
         """
         backlog: dict[Bucket, dict[ChunkHandle, None]] = {bucket: {} for bucket in survey.counts}
         busy_s = 0.0
@@ -140,10 +140,10 @@ class ReplicationMonitor:
         log.debug("chunk_map_walked", waiting=sum(map(len, backlog.values())), busy_s=round(busy_s, 3))
 
     def _pieces(self) -> Iterator[tuple[int, list[ChunkHandle]]]:
-        """Yield (number of the piece to begin with, were this the last one, handles): what is known already, the map.
+        """Yield (batch at which to resume, handles), first for the current backlog and then for the chunk map.
 
-        The piece in which a walk ends may hold more than was kept: the next one begins with it again. Those that wait
-        for a place, however many, leave half of the room to others, which may find one.
+        The batch in which a scan ends may hold more chunks than were kept, so the next scan repeats it. The current
+        backlog may fill only half of a bucket, so that chunks without a target cannot starve the others.
         """
         known = [
             handle for bucket, handles in self._backlog.items() for handle in islice(handles, _kept_max(bucket) // 2)
@@ -153,12 +153,12 @@ class ReplicationMonitor:
         yield from enumerate(self._state.chunks.handles(self._next_piece), self._next_piece)
 
     def waiting(self, *works: Work) -> list[Bucket]:
-        """Return the buckets of these works that hold chunks, the most important first."""
+        """Return the non-empty buckets for these kinds of work, by priority."""
         return sorted(bucket for bucket, handles in self._backlog.items() if handles and bucket.work in works)
 
     def take(self, bucket: Bucket, limit: int) -> list[ChunkHandle]:
-        """Take the chunks of a bucket that wait longest; what still has to wait is given back."""
-        handles = self._backlog.get(bucket, {})  # a walk or another leadership may have begun since it was seen
+        """Remove and return the oldest chunks of a bucket. Use `give_back` for those that must keep waiting."""
+        handles = self._backlog.get(bucket, {})  # a scan or leadership change may have dropped the bucket
         taken = list(islice(handles, limit))
         for handle in taken:
             del handles[handle]
@@ -166,7 +166,7 @@ class ReplicationMonitor:
         return taken
 
     def give_back(self, bucket: Bucket, handles: Iterable[ChunkHandle]) -> None:
-        """Let chunks wait at the end of the bucket: those behind them may find a place sooner."""
+        """Requeue chunks at the end of the bucket, so that other chunks are tried first."""
         self._backlog.setdefault(bucket, {}).update(dict.fromkeys(handles))
 
 

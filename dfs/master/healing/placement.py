@@ -1,7 +1,8 @@
-"""Decide which chunk servers hold a new chunk, or one more replica of an old one. Pure: chance is an argument.
+"""Choose the chunk servers for a new chunk or an additional replica. Pure: randomness is an argument.
 
-Like GFS (SOSP 2003, section 4.2): prefer servers with free space, damp bursts of creations on one server, spread over
-racks. Differs: the weight is continuous instead of a threshold, so that a new empty server is not flooded.
+As in GFS (SOSP 2003, section 4.2), placement prefers servers with free space, limits bursts of creations on one server,
+and spreads replicas across racks. Unlike GFS, it uses a continuous weight instead of a threshold, so that a new, empty
+server is not flooded.
 """
 
 from __future__ import annotations
@@ -16,8 +17,11 @@ REPLICAS_MIN_AUTOMATIC = 2
 
 @dataclass(slots=True)
 class Candidate:
-    """A server that may take chunks. `room`: bytes above its reserve by the last heartbeat; `load`: chunks being
-    written to it or promised to writers; `promised`: bytes of these that `room` does not show yet."""
+    """A server that may receive chunks.
+
+    `room` is its free bytes above the reserve as of the last heartbeat. `load` counts chunks being written to it or
+    allocated to writers, and `promised` is the size of those that `room` does not reflect yet.
+    """
 
     server_id: ServerId
     rack: str
@@ -29,15 +33,15 @@ class Candidate:
         return max(self.room, size) / (1 + self.load)
 
     def without_promised(self) -> Candidate:
-        """Return a copy that takes part in a choice: its room is what is left, and shrinks with each chain."""
+        """Return a working copy with the promised bytes subtracted from `room`."""
         return replace(self, room=self.room - self.promised, promised=0)
 
 
 def replicas_needed(configured: int, replication: int, server_count: int) -> int:
-    """Return how many servers must take a chunk before its write succeeds.
+    """Return how many servers must store a chunk for a write to succeed.
 
-    `configured`: `replicas_min`; 0: two wherever the cluster has two servers, so that any one machine may fail at any
-    moment. `server_count`: those that belong to it, whether or not they run.
+    `configured` is `replicas_min`. If it is 0, two are required in any cluster with at least two servers, so that any
+    one machine may fail at any time. `server_count` counts the cluster's servers, whether or not they are running.
     """
     return max(1, min(configured or REPLICAS_MIN_AUTOMATIC, replication, replication if configured else server_count))
 
@@ -45,10 +49,10 @@ def replicas_needed(configured: int, replication: int, server_count: int) -> int
 def plan_chains(
     candidates: Sequence[Candidate], count: int, replication: int, size: int, draw: Callable[[], float]
 ) -> list[tuple[ServerId, ...]]:
-    """Return `count` chains for chunks of `size` bytes, each of `replication` servers or of as many as there are.
+    """Return `count` chains for chunks of `size` bytes, each with `replication` servers or as many as are available.
 
-    `draw` returns random numbers in [0, 1). Servers without room for one more chunk are left out. Promised bytes
-    only steer, for most chunks end up smaller than `size`: when all are promised full, the disks have the last word.
+    `draw` returns random numbers in [0, 1). Servers without room for a chunk are skipped. Promised bytes only affect
+    preference, because most chunks end up smaller than `size`: if all space is promised, actual free space decides.
     """
     slots = [candidate.without_promised() for candidate in candidates if candidate.room >= size]
     chains = []
@@ -64,9 +68,9 @@ def plan_chains(
 def choose_server(
     candidates: Sequence[Candidate], rack_use: Mapping[str, int], size: int, draw: Callable[[], float]
 ) -> ServerId | None:
-    """Return the server for one more replica of a chunk of `size` bytes, None when nobody has room.
+    """Return the server for one more replica of a chunk of `size` bytes, or None if no server has room.
 
-    `rack_use` counts the replicas that the chunk has in each rack: those with the fewest are preferred.
+    `rack_use` counts the chunk's replicas per rack. Racks with the fewest are preferred.
     """
     slots = [slot for candidate in candidates if (slot := candidate.without_promised()).room >= size]
     if not slots:
@@ -99,7 +103,7 @@ def _weighted(slots: Sequence[Candidate], size: int, draw: Callable[[], float]) 
 
 
 def _in_chain_order(chosen: Sequence[Candidate], draw: Callable[[], float]) -> list[Candidate]:
-    """Order a chain: a random head, and servers of one rack side by side so that bytes cross between racks once."""
+    """Order a chain with a random head and each rack's servers adjacent, so that data enters each rack only once."""
     rack_rank = {rack: draw() for rack in dict.fromkeys(slot.rack for slot in chosen)}
     ranked = sorted((rack_rank[slot.rack], draw(), index) for index, slot in enumerate(chosen))
     return [chosen[index] for _, _, index in ranked]

@@ -1,7 +1,8 @@
-"""Decide which chunk is copied from where to where: re-replication, spreading over racks, and the moves of balance.
+"""Choose the source and target of each copy for re-replication, rack spreading and balancing.
 
-GFS (SOSP 2003) section 4.3. Differs: one copy of a chunk is ordered at a time, for with its end the chunk is less
-urgent; and what a server receives is limited by a rate that it keeps itself. Pure: chance is an argument.
+This follows GFS (SOSP 2003, section 4.3), with two differences. Only one copy per chunk is ordered at a time, because
+the chunk is less urgent once that copy finishes. The target enforces its own rate limit. The module is pure; randomness
+is an argument.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ from dfs.master.healing.survey import Judgement, Work, judge, may_move
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX
 
-SOURCE_COPIES_MAX = 2 * COPIES_WAITING_MAX  # outstanding copies that begin at one server
-CLUSTER_COPIES_MAX = 4096  # outstanding copies of all servers: the leader keeps them all in mind
-TARGET_SIZE_MAX = 1 << 30  # outstanding bytes for one server, so that urgent ones find its queue short
-GENTLE_COPIES_MIN = 8  # outstanding copies for balance and spreading that one server may have, however large
-GENTLE_COPIES_MAX = 256  # likewise, however small
-GENTLE_SIZE_MAX = 64 << 20  # their bytes, where they are more than GENTLE_COPIES_MIN: some seconds of `balance_rate`
+SOURCE_COPIES_MAX = 2 * COPIES_WAITING_MAX  # outstanding copies per source server
+CLUSTER_COPIES_MAX = 4096  # outstanding copies in the cluster; bounds the leader's memory use
+TARGET_SIZE_MAX = 1 << 30  # outstanding bytes per target, so that urgent copies find a short queue
+GENTLE_COPIES_MIN = 8  # outstanding balancing and spreading copies per target that are allowed regardless of size
+GENTLE_COPIES_MAX = 256  # upper limit on their number, however small they are
+GENTLE_SIZE_MAX = 64 << 20  # limit on their bytes beyond GENTLE_COPIES_MIN: a few seconds at `balance_rate`
 
 
 @dataclass(frozen=True, slots=True)
 class CopyCandidate:
-    """A chunk that waits for a copy. `source` and `target` bind a move; those in `avoid_*` have failed before."""
+    """A chunk that needs a copy. `source` and `target` are set for moves; `avoid_*` lists servers that failed."""
 
     handle: ChunkHandle
     chunk: ChunkView
@@ -40,7 +41,7 @@ class CopyCandidate:
 
 @dataclass(frozen=True, slots=True)
 class CopyPlan:
-    """Let `target` fetch a chunk from one of `sources`, the best one first."""
+    """A plan for `target` to fetch a chunk from one of `sources`, which are in order of preference."""
 
     handle: ChunkHandle
     chunk: ChunkView
@@ -48,12 +49,12 @@ class CopyPlan:
     target: ServerId
     sources: tuple[ServerId, ...]
     is_urgent: bool
-    relieved: ServerId | None = None  # the server that a move is meant to relieve
+    relieved: ServerId | None = None  # for a move, the server whose replica is removed afterwards
 
 
 @dataclass(slots=True)
 class CopyLoad:
-    """What servers have to do already; grows with each plan."""
+    """The outstanding copy work per server. Each new plan is added to it."""
 
     incoming: Counter[ServerId] = field(default_factory=Counter)
     incoming_size: Counter[ServerId] = field(default_factory=Counter)
@@ -72,9 +73,9 @@ class CopyLoad:
 def plan_repairs(
     candidates: Iterable[CopyCandidate], server_set: ServerSet, load: CopyLoad, draw: Callable[[], float]
 ) -> tuple[list[CopyPlan], list[CopyCandidate]]:
-    """Return copies to order now, and the candidates that have to wait for a place; the others need nothing.
+    """Return the copies to order now and the candidates that must wait for capacity. Others need no copy.
 
-    `draw` returns random numbers in [0, 1). `load` grows.
+    `draw` returns random numbers in [0, 1). The new plans are added to `load`.
     """
     plans: list[CopyPlan] = []
     waiting: list[CopyCandidate] = []
@@ -106,7 +107,7 @@ def plan_repairs(
 
 
 def _is_needed(candidate: CopyCandidate, judgement: Judgement, server_set: ServerSet) -> bool:
-    """Whether the state of this moment still asks for the work."""
+    """Return whether the candidate's work is still needed in the current state."""
     if candidate.work is Work.COPY:
         return judgement.missing_count > 0
     if judgement.missing_count or judgement.surplus or judgement.is_deferred:
@@ -124,7 +125,7 @@ def _is_needed(candidate: CopyCandidate, judgement: Judgement, server_set: Serve
 
 
 def _sources(live: Iterable[ServerSnapshot], candidate: CopyCandidate, load: CopyLoad) -> list[ServerSnapshot]:
-    """Return who can be asked for the bytes: prompt ones first, then those with the least to send."""
+    """Return the possible source servers: responsive ones first, then those with the fewest outgoing copies."""
     free = [member for member in live if load.outgoing[member.server_id] < SOURCE_COPIES_MAX]
     return sorted(
         free,
@@ -140,7 +141,7 @@ def _sources(live: Iterable[ServerSnapshot], candidate: CopyCandidate, load: Cop
 def _target(
     candidate: CopyCandidate, judgement: Judgement, server_set: ServerSet, load: CopyLoad, draw: Callable[[], float]
 ) -> ServerSnapshot | None:
-    """Return who shall fetch it: a server without it, where possible in a rack without it."""
+    """Choose a target server that lacks the chunk, preferably in a rack that lacks it too."""
     chunk = candidate.chunk
     racks = Counter(member.rack for member in judgement.kept)
     takers = [

@@ -1,11 +1,11 @@
-"""The leader's view of the chunk servers: who was heard when, who is alive or slow, and what each can be relied on for.
+"""The leader's view of the chunk servers: last heartbeat, liveness, slowness, and availability for replication.
 
-Nothing here is replicated: a new leader starts empty and presumes every registered server alive for `dead_after_s`, so
-that reads go on, but places new chunks only on servers that it heard itself. Pure: moments are arguments, in seconds of
-one monotonic clock.
+None of this is replicated. A new leader starts with an empty view and presumes every registered server alive for
+`dead_after_s`, so that reads continue, but places new chunks only on servers that have sent it a heartbeat. The module
+is pure; times are arguments, in seconds of one monotonic clock.
 
-A server is slow by the median of all, never by an absolute time: on a loaded machine all are slow alike, and nothing
-would be won by avoiding all.
+A server is slow relative to the median of all servers, never by an absolute threshold alone: on a loaded machine all
+servers are equally slow, and avoiding all of them would not help.
 """
 
 from __future__ import annotations
@@ -22,28 +22,28 @@ from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import Heartbeat
 from dfs.net.parts import DiskReport, ScrubStatus
 
-SMOOTHING = 0.2  # the weight of one heartbeat after a whole interval: about ten of them decide
-SLOW_FACTOR = 5.0  # times the median: slow
-RECOVERED_FACTOR = 2.0  # times the median: no longer
-WAIT_FLOOR_MS = 100.0  # no synced write that is quicker is called slow
-LATENESS_FLOOR_MS = 500.0  # likewise for the delay of heartbeats
-ABSENCE_INTERVALS = 3  # so long between two heartbeats is no slowness: the server was late, dead or restarted
-SERVERS_MIN = 3  # two alone cannot tell which of them is slow
-SHARE_MAX = 3  # at most one of three is called slow: the others could not carry what all are kept from
+SMOOTHING = 0.2  # weight of a heartbeat after a full interval; the average spans about ten heartbeats
+SLOW_FACTOR = 5.0  # a server becomes slow above this multiple of the median
+RECOVERED_FACTOR = 2.0  # a slow server recovers below this multiple of the median
+WAIT_FLOOR_MS = 100.0  # a synchronous write faster than this is never considered slow
+LATENESS_FLOOR_MS = 500.0  # the same floor for heartbeat delay
+ABSENCE_INTERVALS = 3  # a longer gap between heartbeats is an outage or restart, not slowness
+SERVERS_MIN = 3  # with only two servers, the median cannot identify the slow one
+SHARE_MAX = 3  # at most one server in three is marked slow, so that the others can absorb its load
 
 
 class Pace:
-    """How one server does lately. Rule 1: only `note` changes it."""
+    """Moving averages of one server's disk latency and heartbeat delay."""
 
     __slots__ = ("_last_s", "lateness_ms", "wait_ms")
 
     def __init__(self) -> None:
-        self.wait_ms = 0.0  # of a small synced write, as the server says
-        self.lateness_ms = 0.0  # of its heartbeats
+        self.wait_ms = 0.0  # latency of a small synchronous write, as reported by the server
+        self.lateness_ms = 0.0  # heartbeat delay
         self._last_s: float | None = None
 
     def note(self, wait_ms: int, now_s: float, interval_s: float) -> None:
-        """Take a heartbeat in; one that comes early (there was much to tell) is not late, and weighs less."""
+        """Add a heartbeat sample. An early heartbeat, sent when there is much to report, has less weight."""
         gap_s = 0.0 if self._last_s is None else now_s - self._last_s
         if self._last_s is not None and gap_s <= ABSENCE_INTERVALS * interval_s:
             late_ms = max(0.0, gap_s - interval_s) * 1000
@@ -56,7 +56,7 @@ class Pace:
 
 
 def slow_ones(paces: Mapping[ServerId, Pace], before: Collection[ServerId]) -> frozenset[ServerId]:
-    """Return the servers to avoid; those of `before` must come close to the others to be trusted again."""
+    """Return the slow servers. Those in `before` stay slow until they are close to the median (hysteresis)."""
     if len(paces) < SERVERS_MIN:
         return frozenset()
     wait_ms = median(pace.wait_ms for pace in paces.values())
@@ -74,10 +74,10 @@ def slow_ones(paces: Mapping[ServerId, Pace], before: Collection[ServerId]) -> f
     return frozenset(worst[: len(paces) // SHARE_MAX])
 
 
-LATE_INTERVALS = 3  # heartbeats missed in a row before a server gets no new chunks
-RESTART_INTERVALS = 2  # heartbeats missed before another process may take over a server's identity
+LATE_INTERVALS = 3  # consecutive missed heartbeats after which a server gets no new chunks
+RESTART_INTERVALS = 2  # missed heartbeats after which another process may take over a server's ID
 NOT_SCRUBBED = ScrubStatus()
-NEVER_HEARD_S = -1.0  # the age of a heartbeat that never came
+NEVER_HEARD_S = -1.0  # heartbeat age of a server that has not contacted this leader
 
 
 class Liveness(enum.Enum):
@@ -90,7 +90,7 @@ class Liveness(enum.Enum):
 
 @dataclass(slots=True)
 class ServerView:
-    """What one chunk server said last. `promised_*`: chunks handed out to writers that its `free` cannot show yet."""
+    """A chunk server's last reported status. `promised_*` covers allocated chunks that `free` does not reflect yet."""
 
     server_id: ServerId
     incarnation: bytes
@@ -101,8 +101,8 @@ class ServerView:
     chunk_count: int = 0
     active_streams: int = 0
     disks: tuple[DiskReport, ...] = ()
-    has_heartbeat: bool = False  # registered only: nothing is known of its disks yet
-    is_replaced: bool = False  # another identity took its address: it cannot be running
+    has_heartbeat: bool = False  # False after registration, while its disks are still unknown
+    is_replaced: bool = False  # a different server ID registered at its address, so it cannot be running
     promised_size: int = 0
     promised_count: int = 0
     pace: Pace = field(default_factory=Pace)
@@ -110,12 +110,12 @@ class ServerView:
     disk_wait_ms: int = 0
     unexpected_count: int = 0
     scrub: ScrubStatus = NOT_SCRUBBED
-    level: int = LEVEL_FIRST  # the newest that its program understands
+    level: int = LEVEL_FIRST  # the newest feature level that the server supports
 
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """A server's liveness changed. `before` is None when this leader judged it for the first time."""
+    """A change in a server's liveness. `before` is None the first time this leader evaluates the server."""
 
     server_id: ServerId
     before: Liveness | None
@@ -123,7 +123,7 @@ class Transition:
 
 
 class ClusterView:
-    """All chunk servers as this leader knows them. Rule 1: only the methods below change it."""
+    """This leader's soft state about all chunk servers."""
 
     def __init__(self, *, heartbeat_interval_s: float, dead_after_s: float) -> None:
         self._interval_s = heartbeat_interval_s
@@ -137,7 +137,7 @@ class ClusterView:
         self._slow: frozenset[ServerId] = frozenset()
 
     def reset(self, now_s: float) -> None:
-        """Forget everything: this master has just become the leader."""
+        """Clear the view after a leadership change."""
         self.began_s = now_s
         self.unclaimed.clear()
         self._servers.clear()
@@ -145,25 +145,25 @@ class ClusterView:
         self._slow = frozenset()
 
     def is_young(self, now_s: float) -> bool:
-        """Whether this leader began so recently that servers in good health may not have been heard yet."""
+        """Return whether this leader is so new that healthy servers may not have sent it a heartbeat yet."""
         return now_s - self.began_s <= self._late_after_s
 
     def touch(self, server: ServerView, now_s: float) -> None:
-        """Take any other message of a known server as a sign of life."""
+        """Count a message other than a heartbeat as evidence that the server is alive."""
         server.heard_s = now_s
 
     def forgive(self, pause_s: float, now_s: float) -> None:
-        """This master itself stood still for `pause_s`: that is no silence of the servers."""
+        """Discount `pause_s` seconds in which this master was paused, so that servers do not appear unresponsive."""
         self.began_s = min(now_s, self.began_s + pause_s)
         for server in self._servers.values():
             server.heard_s = min(now_s, server.heard_s + pause_s)
 
-    # --- what servers say ---------------------------------------------------------------------------
+    # --- updates from servers -------------------------------------------------------------------------
 
     def twin_of(self, server_id: ServerId, incarnation: bytes, address: str, now_s: float) -> ServerView | None:
-        """Return the live server that stands against this registration: the same id at another address, not silent.
+        """Return the live server that conflicts with this registration by having the same ID at another address.
 
-        The same address is a restart of the same daemon (a port has one owner) and stands against nothing.
+        A registration from the same address is a restart, since only one process can own a port, and is no conflict.
         """
         old = self._servers.get(server_id)
         if old is None or old.incarnation == incarnation or old.address == address or old.is_replaced:
@@ -179,7 +179,7 @@ class ClusterView:
         now_s: float,
         level: int = LEVEL_FIRST,
     ) -> None:
-        """Take a server in, or a new incarnation of it; any other identity at its address is no longer running."""
+        """Register a server or a new incarnation of it, and mark any other server at its address as replaced."""
         for other in self._servers.values():
             if other.address == address and other.server_id != server_id:
                 other.is_replaced = True
@@ -191,7 +191,7 @@ class ClusterView:
             self._servers[server_id] = ServerView(server_id, incarnation, address, now_s, capacity, level=level)
 
     def heard(self, heartbeat: Heartbeat, now_s: float) -> bool:
-        """Take a heartbeat in; False when its sender must register first."""
+        """Record a heartbeat; return False if the sender must register first."""
         server = self.known(heartbeat.server_id, heartbeat.incarnation)
         if server is None:
             return False
@@ -203,21 +203,21 @@ class ClusterView:
         server.copying, server.disk_wait_ms, server.scrub = heartbeat.copying, heartbeat.disk_wait_ms, heartbeat.scrub
         server.unexpected_count = heartbeat.unexpected_count
         server.has_heartbeat = True
-        server.promised_size //= 2  # a chunk takes a few heartbeats until `free` shows it
+        server.promised_size //= 2  # decay, because a new chunk takes a few heartbeats to show up in `free`
         server.promised_count //= 2
         return True
 
     def promise(self, server_id: ServerId, size: int) -> None:
-        """Count a chunk that a writer was sent away with."""
+        """Account for a chunk that was allocated on this server but may not be written yet."""
         server = self._servers.get(server_id)
         if server is not None:
             server.promised_size += size
             server.promised_count += 1
 
-    # --- what follows -------------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------------
 
     def known(self, server_id: ServerId, incarnation: bytes) -> ServerView | None:
-        """Return the registered server when this is still its running incarnation."""
+        """Return the server's view if `incarnation` is its current incarnation, otherwise None."""
         server = self._servers.get(server_id)
         return server if server is not None and server.incarnation == incarnation and not server.is_replaced else None
 
@@ -225,12 +225,12 @@ class ClusterView:
         return self._servers.get(server_id)
 
     def age_s(self, server_id: ServerId, now_s: float) -> float:
-        """Return the seconds since the last sign of life, `NEVER_HEARD_S` when this leader saw none."""
+        """Return the seconds since the server's last message, or `NEVER_HEARD_S` if this leader received none."""
         server = self._servers.get(server_id)
         return NEVER_HEARD_S if server is None else max(0.0, now_s - server.heard_s)
 
     def liveness(self, server_id: ServerId, now_s: float) -> Liveness:
-        """Judge one server; one that this leader never heard is LATE while it is presumed to be on its way."""
+        """Return a server's liveness. One that has not contacted a new leader is LATE until `dead_after_s` passes."""
         server = self._servers.get(server_id)
         if server is None:
             return Liveness.LATE if now_s - self.began_s <= self._dead_after_s else Liveness.DEAD
@@ -240,12 +240,12 @@ class ClusterView:
         return Liveness.LATE if silence_s > self._late_after_s else Liveness.ALIVE
 
     def silence_s(self, server_id: ServerId, now_s: float) -> float:
-        """Return the seconds of silence; one that this leader never heard is silent since the leadership began."""
+        """Return the seconds since the server's last message, or since this leadership began if there was none."""
         server = self._servers.get(server_id)
         return max(0.0, now_s - (self.began_s if server is None else server.heard_s))
 
     def judge_paces(self, now_s: float) -> tuple[frozenset[ServerId], frozenset[ServerId]]:
-        """Compare the paces of all live servers; return those that have become slow, and those that no longer are."""
+        """Re-evaluate which live servers are slow; return those that became slow and those that recovered."""
         paces = {
             server_id: server.pace
             for server_id, server in self._servers.items()
@@ -255,20 +255,20 @@ class ClusterView:
         return self._slow - before, before - self._slow
 
     def is_slow(self, server_id: ServerId) -> bool:
-        """Whether it stood out among the others when they were last compared."""
+        """Return whether the server was slow at the last evaluation."""
         return server_id in self._slow
 
     def forget(self, server_id: ServerId) -> None:
-        """Drop a server that was taken out of the registry."""
+        """Drop a server that was removed from the registry."""
         self._servers.pop(server_id, None)
         self._judged.pop(server_id, None)
 
     def offered(self, server_ids: Iterable[ServerId], now_s: float) -> set[ServerId]:
-        """Return those of `server_ids` that a reader should try."""
+        """Return the servers among `server_ids` that are not dead, and so are offered to readers."""
         return {server_id for server_id in server_ids if self.liveness(server_id, now_s) is not Liveness.DEAD}
 
     def transitions(self, server_ids: Iterable[ServerId], now_s: float) -> list[Transition]:
-        """Return what changed since the last call among `server_ids` (the registry)."""
+        """Return the liveness changes of `server_ids` (the registered servers) since the last call."""
         changes = []
         for server_id in server_ids:
             after = self.liveness(server_id, now_s)
@@ -280,13 +280,13 @@ class ClusterView:
 
 
 class Availability(enum.Enum):
-    """What a replica on a server is worth."""
+    """How the replicas on a server count for reads and for the replication goal."""
 
-    PRESENT = "present"  # can be read, counts for the goal
-    LEAVING = "leaving"  # can be read, does not count: the server is being drained
-    AWAITED = "awaited"  # silent, not for long enough to be given up
-    EXCUSED = "excused"  # silent in its maintenance: counts, until that ends
-    LOST = "lost"  # given up
+    PRESENT = "present"  # readable, and counts toward the goal
+    LEAVING = "leaving"  # readable, but does not count because the server is draining
+    AWAITED = "awaited"  # dead for no longer than `repair_after`; may still return
+    EXCUSED = "excused"  # dead during maintenance; counts until the maintenance ends
+    LOST = "lost"  # not expected to return
 
     @property
     def is_live(self) -> bool:
@@ -295,7 +295,7 @@ class Availability(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class ServerSnapshot:
-    """One registered server at one moment. `room`: bytes of the largest replica that it can take now, 0 for none."""
+    """A snapshot of one registered server. `room` is the size of the largest replica it can accept, or 0."""
 
     server_id: ServerId
     name: str
@@ -303,16 +303,16 @@ class ServerSnapshot:
     availability: Availability
     room: int = 0
     free: int = 0
-    load: int = 0  # streams, and chunks promised to writers
+    load: int = 0  # active streams plus chunks allocated to writers
     is_prompt: bool = True  # alive and not slow
-    is_confirmed: bool = False  # what it holds was reported in full to this leader
-    is_staying: bool = True  # neither being drained nor replaced: dead or not, replicas belong there
-    is_known: bool = True  # this leader heard a heartbeat of it, or has waited long enough to call it dead
-    is_explored: bool = True  # it has told this leader once all that it holds, since it began
+    is_confirmed: bool = False  # this leader has processed its full report
+    is_staying: bool = True  # neither draining nor replaced, so it should hold replicas even if it is dead now
+    is_known: bool = True  # this leader has received a heartbeat from it or has declared it dead
+    is_explored: bool = True  # a full report since its last start has been reconciled with the chunk map
 
 
 class ServerSet:
-    """All registered servers at one moment."""
+    """A snapshot of all registered servers."""
 
     def __init__(self, members: Iterable[ServerSnapshot]) -> None:
         self._members = {member.server_id: member for member in members}
@@ -323,10 +323,10 @@ class ServerSet:
 
     @property
     def is_complete(self) -> bool:
-        """Whether this leader knows of each server if it runs.
+        """Whether this leader knows the liveness of every server.
 
-        A new one presumes them all alive, the dead ones too: good enough for not copying in haste, but no reason to
-        remove a replica, to move one, or to say that a server is not needed.
+        A new leader presumes that all servers are alive, including dead ones. That is enough to postpone repair, but
+        not to remove or move a replica, or to report a server as drained.
         """
         return not self.unknown
 
@@ -340,7 +340,7 @@ class ServerSet:
         return iter(self._members.values())
 
     def members_of(self, server_ids: Iterable[ServerId]) -> list[ServerSnapshot]:
-        """Return the registered ones of these."""
+        """Return the snapshots of `server_ids`, skipping servers that are not registered."""
         return [member for server_id in server_ids if (member := self._members.get(server_id)) is not None]
 
 
@@ -353,14 +353,14 @@ def make_server_set(
     confirmed: Collection[ServerId],
     unexplored: Collection[ServerId] = (),
 ) -> ServerSet:
-    """Judge every registered server. `confirmed`, `unexplored`: as `Reports` has them."""
+    """Build a snapshot of all registered servers. `confirmed` and `unexplored` come from `Reports`."""
     replaced = replaced_ones(servers, view)
     members = []
     for server in servers:
         seen = view.get(server.server_id)
         liveness = view.liveness(server.server_id, now_s)
         is_replaced = server.server_id in replaced
-        if is_replaced:  # another identity runs at its address: its data is not there any more
+        if is_replaced:  # a different server ID runs at its address, so its data is gone
             availability = Availability.LOST
         else:
             availability = _availability(
@@ -386,7 +386,7 @@ def make_server_set(
 
 
 def replaced_ones(servers: Collection[RegisteredServer], view: ClusterView) -> set[ServerId]:
-    """Return those at whose address another identity runs."""
+    """Return the servers whose address is now used by a different server ID."""
     seen = {server.server_id: view.get(server.server_id) for server in servers}
     running = {known.address for known in seen.values() if known is not None}
     return {
@@ -398,25 +398,25 @@ def replaced_ones(servers: Collection[RegisteredServer], view: ClusterView) -> s
 
 
 def why_no_chunk(server: RegisteredServer, view: ClusterView, now_s: float, wall_ms: int, size: int = 1) -> str:
-    """Return why a server gets no new replica of `size` bytes, in words that follow its name; "" when it may."""
+    """Return why a server cannot accept `size` bytes, as a phrase to follow its name, or "" if it can."""
     seen = view.get(server.server_id)
     if seen is None or not seen.has_heartbeat:
-        return "has not been heard by this leader yet"
+        return "has not sent this leader a heartbeat yet"
     liveness = view.liveness(server.server_id, now_s)
     if liveness is not Liveness.ALIVE:
-        return f"is {liveness.value}: silent for {now_s - seen.heard_s:.0f} s"
+        return f"is {liveness.value}: no heartbeat for {now_s - seen.heard_s:.0f} s"
     if server.is_leaving:
         return "is being drained"
     if wall_ms < server.maintenance_until_ms:
-        return "is in maintenance"  # it may be away soon, and what it got with it
+        return "is in maintenance"  # it may go offline soon, taking new replicas with it
     if room_of(seen) < size:
         states = ", ".join(f"{disk.path} {disk.state}" for disk in seen.disks) or "no disks"
-        return f"is full: its best disk takes {room_of(seen)} more bytes, a chunk may need {size} ({states})"
+        return f"is full: its emptiest disk has {room_of(seen)} bytes free, a chunk may need {size} ({states})"
     return ""
 
 
 def room_of(seen: ServerView) -> int:
-    """Return the bytes of the largest replica that a server can take: one disk has to hold it whole."""
+    """Return the size of the largest replica that a server can accept. A replica must fit on one disk."""
     if not seen.has_heartbeat:
         return 0
     best = max((disk.free for disk in seen.disks if disk.state == "ok"), default=0)

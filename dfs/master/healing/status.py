@@ -1,4 +1,4 @@
-"""How far healing is, in the numbers that `dfs status` shows."""
+"""Healing and balancing progress, as shown by `dfs status`."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from dfs.net.parts import BalanceStatus, HealingStatus
 
 
 def healing_status(state: MasterState, monitor: ReplicationMonitor) -> HealingStatus:
-    """Return what the newest survey and the orders under way say."""
+    """Return the healing status from the latest survey and the outstanding orders."""
     survey, healing, now_s = monitor.survey, monitor.healing, monitor.clock.monotonic()
     if survey is None:
         return HealingStatus()
     meter = healing.repairs
-    is_stuck = survey.blocked_count > 0  # until servers return, or others are added
+    is_stuck = survey.blocked_count > 0  # until servers return or are added
     return HealingStatus(
         waiting=tuple(survey.waiting),
         waiting_size=survey.waiting_size,
@@ -62,38 +62,38 @@ def balance_status(state: MasterState, monitor: ReplicationMonitor) -> BalanceSt
 
 
 def server_mode(state: MasterState, server: RegisteredServer, survey: Survey | None, wall_ms: int) -> str:
-    """Return what an administrator wants of a server, and whether it is so far."""
+    """Return a server's administrative mode: "draining", "drained", "maintenance", or "" for none."""
     if server.is_leaving:
         is_drained = (
             survey is not None
-            and survey.server_set.is_complete  # a dead one that is presumed alive might be why nothing is left to copy
+            and survey.server_set.is_complete  # otherwise a dead server presumed alive could hide missing replicas
             and (member := survey.server_set.get(server.server_id)) is not None
-            and not member.is_staying  # the survey knows that it leaves, or has left
+            and not member.is_staying  # the survey was taken after draining started
             and all(it.is_explored for it in survey.server_set if it.availability is Availability.PRESENT)
             and server.server_id not in survey.left
-            and not any(server.server_id in tail.servers for tail in state.tails.all())  # records that nobody else has
+            and not any(server.server_id in tail.servers for tail in state.tails.all())  # open tails are not repaired
         )
         return "drained" if is_drained else "draining"
     return "maintenance" if wall_ms < server.maintenance_until_ms else ""
 
 
 def seconds(size: int, rate: int) -> float:
-    """Return how long `size` bytes take at a configured rate, `UNKNOWN_S` when that is no limit."""
+    """Return the seconds needed for `size` bytes at a configured rate, or `UNKNOWN_S` if the rate is unlimited."""
     if not size:
         return 0.0
     return size / rate if rate else UNKNOWN_S
 
 
 def _why_blocked(server_set: ServerSet) -> str:
-    """Say why no server can take a copy."""
+    """Return a message that explains why no server can accept a new replica."""
     words = []
     for member in server_set:
         if member.availability is Availability.LEAVING:
             words.append(f"{member.name} is being drained")
         elif not member.availability.is_live:
-            words.append(f"{member.name} is away")
+            words.append(f"{member.name} is unavailable")
         elif not member.room:
-            words.append(f"{member.name} takes nothing (late, full, or not heard yet)")
+            words.append(f"{member.name} accepts no chunks (late, full, or no heartbeat yet)")
     able = len(server_set.takers)
-    text = f"{able} chunk server{'' if able == 1 else 's'} can take copies, and they hold these chunks already"
+    text = f"{able} chunk server{'' if able == 1 else 's'} can accept replicas, but each already holds these chunks"
     return f"{text}; {'; '.join(words[:8])}" if words else f"{text}: add servers, or lower the replication (dfs setrep)"

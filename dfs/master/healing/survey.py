@@ -1,7 +1,7 @@
-"""What is to be done about the chunks of a replica set: copy, trim, spread, move, or nothing.
+"""Decide what the chunks of each replica set need: a copy, a trim, rack spreading, a move, or nothing.
 
-The chunk map tallies chunks by servers and goal, so a survey costs one step for each combination that exists, whether
-it stands for one chunk or a million. Which chunks these are is looked up afterwards, and only when there are any.
+The chunk map counts chunks per combination of servers and replication goal, so a survey takes one step per combination,
+whether it covers one chunk or a million. Individual chunks are looked up afterwards, and only if any need work.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from dfs.ids import ServerId
 from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
 from dfs.master.state.chunkmap import ReplicaSet
 
-MANY = 2  # live replicas from which on a chunk counts as "more" in the totals
+MANY = 2  # chunks with at least this many live replicas share the last slot of `Survey.waiting`
 
 
 class Work(enum.IntEnum):
-    """What chunks wait for; the order is that of importance."""
+    """The kinds of healing work, in order of priority."""
 
     COPY = 0
     TRIM = 1
-    SPREAD = 2  # all replicas are in one rack, and need not be
-    MOVE = 3  # balance takes it from a full server to an empty one
+    SPREAD = 2  # all replicas are in one rack, although another rack has room
+    MOVE = 3  # balancing moves a replica from a full server to an emptier one
 
 
 class Bucket(NamedTuple):
-    """Chunks that wait for the same work with the same urgency; smaller ones first.
+    """A group of chunks that need the same work with the same priority. Buckets that sort lower go first.
 
-    `rank`: of copies the live replicas, and 0 before 1 for those more at risk. `source` and `target` are of moves.
+    For copies, `rank` is (live replicas, 0 if at risk else 1). `source` and `target` are set for moves.
     """
 
     work: Work
@@ -42,20 +42,20 @@ class Bucket(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """About the chunks of some registered servers and a goal. `missing_count`: copies to make."""
+    """The replication health of chunks with the same servers and goal. `missing_count` is the copies needed."""
 
-    live: tuple[ServerSnapshot, ...]  # can be read
-    kept: tuple[ServerSnapshot, ...]  # of these, those that count for the goal
+    live: tuple[ServerSnapshot, ...]  # readable replicas
+    kept: tuple[ServerSnapshot, ...]  # the live replicas that count toward the goal
     missing_count: int = 0
-    surplus: int = 0  # kept and confirmed ones above the goal
-    is_deferred: bool = False  # copies would be made but for a server that is awaited or excused
-    is_urgent: bool = False  # one more failure loses it
-    is_at_risk: bool = False  # what can be read is in one rack, or on servers in trouble
-    is_crowded: bool = False  # in one rack, though another one has room
+    surplus: int = 0  # kept and confirmed replicas above the goal
+    is_deferred: bool = False  # repair is postponed because an AWAITED or EXCUSED server may return
+    is_urgent: bool = False  # one more failure would lose the chunk
+    is_at_risk: bool = False  # the live replicas are all in one rack, or one is on a slow or late server
+    is_crowded: bool = False  # all in one rack, although another rack has room
 
 
 def judge(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Judgement:
-    """Judge the chunks that have replicas on `servers`."""
+    """Assess the replication health of chunks that have replicas on `servers`."""
     members = server_set.members_of(servers)
     live = tuple(member for member in members if member.availability.is_live)
     kept = tuple(member for member in live if member.availability is Availability.PRESENT)
@@ -83,7 +83,7 @@ def judge(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Judg
 
 
 def victim_of(judgement: Judgement, fills: Mapping[ServerId, float], wanted: ServerId | None) -> ServerSnapshot | None:
-    """Return the server whose replica of a surplus chunk goes: of a rack that has two, `wanted`, the fullest."""
+    """Choose the surplus replica to remove: prefer a rack with several, then `wanted`, then the fullest server."""
     if not judgement.surplus:
         return None
     confirmed = [member for member in judgement.kept if member.is_confirmed]
@@ -95,7 +95,7 @@ def victim_of(judgement: Judgement, fills: Mapping[ServerId, float], wanted: Ser
 def may_move(
     servers: Sequence[ServerId], source: ServerSnapshot, target: ServerSnapshot, server_set: ServerSet
 ) -> bool:
-    """Whether a replica may go from `source` to `target` without bringing replicas closer together."""
+    """Return whether a replica can move from `source` to `target` without reducing the number of racks."""
     if target.server_id in servers:
         return False
     others = {member.rack for member in server_set.members_of(servers) if member.server_id != source.server_id}
@@ -104,7 +104,7 @@ def may_move(
 
 @dataclass(slots=True)
 class Survey:
-    """The totals over all replica sets; `take` adds one. `flows`: where balance moves chunks, by source."""
+    """Totals over all replica sets, each added by `take`. `flows` maps balancing sources to their targets."""
 
     server_set: ServerSet
     flows: Mapping[ServerId, Sequence[ServerId]] = field(default_factory=dict)
@@ -117,13 +117,13 @@ class Survey:
     misplaced_count: int = 0
     chunk_count: int = 0
     stored: Counter[ServerId] = field(default_factory=Counter)  # bytes of registered replicas
-    left: dict[ServerId, list[int]] = field(default_factory=dict)  # drained or replaced: [chunks, bytes] that need it
-    counts: Counter[Bucket] = field(default_factory=Counter)  # chunks of each bucket
+    left: dict[ServerId, list[int]] = field(default_factory=dict)  # leaving server -> [chunks, bytes] that need it
+    counts: Counter[Bucket] = field(default_factory=Counter)  # number of chunks per bucket
     wanted: dict[tuple[tuple[ServerId, ...], int], Bucket] = field(default_factory=dict)
 
     @property
     def is_repairing(self) -> bool:
-        """Whether chunks wait for copies that could be made."""
+        """Whether any chunk needs a repair copy that some server could accept."""
         return any(bucket.work is Work.COPY for bucket in self.counts)
 
     def take(self, row: ReplicaSet) -> None:
@@ -144,7 +144,7 @@ class Survey:
             self.counts[bucket] += row.count
 
     def _bucket(self, row: ReplicaSet, judgement: Judgement) -> Bucket | None:
-        """Count the row where it belongs; return what its chunks wait for, if it can be done."""
+        """Add the replica set to the totals; return the bucket for its chunks, or None if no work is possible."""
         if judgement.is_deferred:
             self.deferred_count += row.count
         if judgement.missing_count:
