@@ -1,7 +1,6 @@
-"""Is every chunk brought to its number of copies, and no last one deleted, whatever a seed does to servers and leaders?
+"""Under random server and leader failures, every chunk reaches its goal and no last replica is deleted.
 
-Each mutation below takes one rule of docs/internals/healing.md away; a simulation that cannot find
-that out would prove nothing.
+Each mutation below removes one rule of docs/internals/healing.md, to show that the simulation detects its absence.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ SEEDS = 8
 
 
 @pytest.mark.timeout(300)
-def test_every_chunk_gets_its_copies_whatever_happens_to_servers_and_leaders() -> None:
+def test_every_chunk_reaches_its_goal_under_server_and_leader_failures() -> None:
     assert sum(len(run_seed(seed).files) for seed in range(SEEDS)) > 100
 
 
@@ -38,11 +37,11 @@ def believe_the_map_of_an_earlier_leader(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mutation", [believe_every_commit, believe_the_map_of_an_earlier_leader])
-def test_a_missing_rule_is_found_out(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutation_is_detected(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
     mutation(monkeypatch)
     for seed in range(SEEDS):
         try:
             run_seed(seed)
         except AssertionError:
             return
-    pytest.fail(f"{SEEDS} seeds found nothing wrong")
+    pytest.fail(f"{SEEDS} seeds did not detect the mutation")

@@ -1,8 +1,8 @@
-"""Does a move of small files from the masters to chunk servers lose nothing, wherever the power fails in it?
+"""Moving inline chunks from the masters to chunk servers loses nothing if the power fails at any step.
 
-The leader dies, and no chunk server keeps what it has not synced. Every file is readable right after that, the next
-leader ends the move, and what is on the servers in the end is exactly what is counted. The steps are the masters' own:
-each message to a chunk server, and each command.
+The leader dies and the chunk servers lose all unsynced data. Every file must be readable immediately afterwards, the
+next leader must finish the move, and the servers must end up with exactly the replicas in the chunk map. A step is a
+message from the master to a chunk server, or a command.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from tests.support.crash_points.world import CrashWorld
 
 pytestmark = pytest.mark.timeout(240)
 FILES = {"a": b"one" * 100, "b": b"two", "c": b"three" * 700}
-MOVES_MAX = 3  # until all is on servers: what an interrupted move has stored counts once it is reported
+MOVES_MAX = 3  # to move everything; replicas from an interrupted move count once they are reported
 
 
 class LeaderDiedError(Exception):
-    """The leader's process ended: nothing that it does from now on has an effect."""
+    """Simulates the leader's death: none of its later actions has any effect."""
 
 
 class MoveSteps:
-    """Lets a leader die at one step of a move, before or after it took effect. -1: never."""
+    """Kills the leader before or after one step of a move. Step -1 never kills it."""
 
     def __init__(self, patch: pytest.MonkeyPatch, step: int = -1, *, is_after: bool = False) -> None:
         self.count = 0
@@ -58,7 +58,7 @@ class MoveSteps:
 
 
 class Power:
-    """Keeps of the volumes of chunk servers what was synced."""
+    """Simulates power failures by truncating the chunk servers' volumes to their last synced size."""
 
     def __init__(self, patch: pytest.MonkeyPatch, *, is_synced: bool = True) -> None:
         self._sizes: dict[Path, int] = {}
@@ -68,7 +68,7 @@ class Power:
         self._sizes[Path(f"/proc/self/fd/{fd}").readlink()] = os.fstat(fd).st_size
 
     def cut(self, world: CrashWorld) -> None:
-        """Let the power of all chunk servers fail, and start them again."""
+        """Cut the power to all chunk servers and restart them."""
         for server in world.cluster.chunk_servers:
             server.stop()
             server.store.close()
@@ -94,17 +94,17 @@ def fill(client: DfsClient, directory: str) -> None:
 
 def check(client: DfsClient, directory: str) -> None:
     found = {name: b"".join(client.read(f"{directory}/{name}")) for name in FILES}
-    assert found == FILES, f"{directory} has lost something"
+    assert found == FILES, f"{directory} lost data"
 
 
 def move(world: CrashWorld) -> None:
-    """Let the leader take in what servers report, and move everything, as its duties do."""
+    """Run the leader's tasks that compare reports and move inline chunks."""
     master = world.leader
     world.cluster.run(ReportsDuty(master.service.reports).run_once())
     world.cluster.run(InlineDuty(master.service.inline, master.state).run_once())
 
 
-def test_a_power_cut_anywhere_in_a_move_loses_nothing(world: CrashWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_power_failure_at_any_step_of_a_move_loses_nothing(world: CrashWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inline, "KEPT_MAX", 0)
     power = Power(monkeypatch)
     with world.cluster.client() as client:
@@ -112,7 +112,7 @@ def test_a_power_cut_anywhere_in_a_move_loses_nothing(world: CrashWorld, monkeyp
         with monkeypatch.context() as patch:
             steps = MoveSteps(patch)
             move(world)
-        assert steps.count == 3 + 3 + 1, "all chunks to each server, a command for each server, and one to end it"
+        assert steps.count == 3 + 3 + 1, "one message and one command per server, and the final command"
         assert not len(world.leader.state.inline)
         for step in range(steps.count):
             for is_after in (False, True):
@@ -123,7 +123,8 @@ def test_a_power_cut_anywhere_in_a_move_loses_nothing(world: CrashWorld, monkeyp
                     with pytest.raises(LeaderDiedError):
                         move(world)
                 if step % 2:
-                    client.delete(f"{directory}/a", skip_trash=True)  # what of it is on servers must go, too
+                    # Its replicas on chunk servers must be deleted too.
+                    client.delete(f"{directory}/a", skip_trash=True)
                     client.put(io.BytesIO(FILES["a"]), f"{directory}/a")
                 power.cut(world)
                 world.lead_other()
@@ -132,15 +133,15 @@ def test_a_power_cut_anywhere_in_a_move_loses_nothing(world: CrashWorld, monkeyp
                     move(world)
                     if not len(world.leader.state.inline):
                         break
-                    world.lead_other()  # its servers report what they hold
-                assert not len(world.leader.state.inline), "the next leaders end the move"
+                    world.lead_other()  # triggers full reports
+                assert not len(world.leader.state.inline), "later leaders finish the move"
                 check(client, directory)
         world.collect()
         for step in range(steps.count):
             check(client, f"/{step}-True")
 
 
-def test_replicas_that_were_not_synced_are_found_missing(world: CrashWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_unsynced_replicas(world: CrashWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inline, "KEPT_MAX", 0)
     power = Power(monkeypatch, is_synced=False)
     with world.cluster.client(timeout_s=1.0) as client:
@@ -152,7 +153,7 @@ def test_replicas_that_were_not_synced_are_found_missing(world: CrashWorld, monk
             check(client, "/d")
 
 
-def test_bytes_that_are_dropped_before_they_are_stored_are_found_missing(
+def test_simulation_detects_bytes_dropped_before_they_are_stored(
     world: CrashWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inline, "KEPT_MAX", 0)

@@ -1,8 +1,8 @@
-"""Is each acknowledged record in the file exactly once, whatever a seed does to servers, masters and appenders?
+"""Under random failures of servers, masters and appenders, each acknowledged record is in the file exactly once.
 
-The real tails, seals and state; the world around them loses calls and replies, crashes servers in the middle of writes,
-cuts them off, lets two masters seal at once, and does all that between any two steps of a call. Each mutation below
-takes one rule of docs/internals/record-append.md away; a simulation that cannot find that out would prove nothing.
+Tails, seals and state are real. The simulation loses requests and replies, crashes servers during writes, partitions
+them, and lets two masters seal concurrently, between any two steps of a call. Each mutation below removes one rule of
+docs/internals/record-append.md, to show that the simulation detects its absence.
 """
 
 from __future__ import annotations
@@ -87,17 +87,17 @@ def write_into_a_sealed_replica(patch: pytest.MonkeyPatch) -> None:
         acknowledge_after_a_fence,
     ],
 )
-def test_a_missing_rule_is_found_out(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutation_is_detected(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
     mutation(monkeypatch)
     for seed in range(150):
         try:
             run(seed)
         except (AssertionError, DfsError):
             return
-    pytest.fail("150 seeds found nothing wrong")
+    pytest.fail("150 seeds did not detect the mutation")
 
 
-# --- the judge itself
+# --- the checker itself -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_a_missing_rule_is_found_out(mutation: Mutation, monkeypatch: pytest.Mon
         ([(1, 1), (2, 1)], [(2, 1, 0)], "acknowledged"),
     ],
 )
-def test_the_judge_finds_every_broken_promise(
+def test_checker_detects_duplicate_missing_and_misplaced_records(
     content: list[tuple[int, int]], told: list[tuple[int, int, int]], words: str
 ) -> None:
     data = b"".join(make_record(appender, sequence, 60) for appender, sequence in content)
@@ -119,7 +119,7 @@ def test_the_judge_finds_every_broken_promise(
 
 
 @pytest.mark.parametrize("change", [lambda data: data[:-1], lambda data: data[:70] + b"?" + data[71:]])
-def test_the_judge_finds_torn_and_changed_records(change: Callable[[bytes], bytes]) -> None:
+def test_checker_detects_torn_and_modified_records(change: Callable[[bytes], bytes]) -> None:
     data = make_record(1, 1, 60) + make_record(1, 2, 60)
     assert len(check_exactly_once(data, [Acknowledged(1, 1, 0)])) == 2
     with pytest.raises(AssertionError, match=r"torn|other bytes"):

@@ -1,1 +1,1 @@
-"""Masters and chunk servers in the process of the test: the real services, without daemons to start."""
+"""Real master and chunk server services that run inside the test process, without daemons."""

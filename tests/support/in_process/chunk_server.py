@@ -1,4 +1,4 @@
-"""A chunk server in this process for tests: a real store on one folder, a real port on loopback, no heartbeats."""
+"""An in-process chunk server for tests, with a real store and a loopback port but no heartbeats."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ LIMITS = ServeLimits(drain_s=0.0)
 
 
 class LoopbackChunkServer:
-    """A chunk server on one temporary directory, or on several."""
+    """A chunk server on one or more temporary directories."""
 
     def __init__(self, path: Path, *others: Path) -> None:
         self.path = path
         self.free: int | None = None
         self.store = FileStore([path, *others], "test", disk_reserve=0, fsync=False, probe=self._probe)
-        self.listener = Listener.bind(f"127.0.0.1:{free_ports(1)[0]}")  # which nobody gets after its end
+        self.listener = Listener.bind(f"127.0.0.1:{free_ports(1)[0]}")  # the port is not reused after close
         self.address = self.listener.address
         self.service = ChunkService(store=self.store, key=KEY, name=path.name, address=self.address)
         self.connections = 0
-        self.talking: set[Channel] = set()  # whose threads have not ended
+        self.talking: set[Channel] = set()  # connections whose threads are still running
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._serve, daemon=True)
         self._thread.start()
         self._door: threading.Thread | None = None
 
     def open_door(self) -> None:
-        """Let clients of this machine in by the local socket."""
+        """Start accepting local clients on the Unix socket."""
         arguments = (LocalListener.open(self.store.server_id), KEY, self.service.local.handle, LIMITS, self._stop)
         self._door = threading.Thread(target=serve_forever, args=arguments, daemon=True)
         self._door.start()
@@ -80,15 +80,15 @@ class LoopbackChunkServer:
 
 @contextlib.contextmanager
 def loopback_servers(folder: Path, *names: str) -> Iterator[list[LoopbackChunkServer]]:
-    """Run one server for each name, each on a directory of its own below `folder`."""
+    """Run one server per name, each in its own subdirectory of `folder`."""
     with contextlib.ExitStack() as stack:
         yield [stack.enter_context(contextlib.closing(LoopbackChunkServer(folder / name))) for name in names]
 
 
 def wait_until(condition: Callable[[], bool], deadline: Deadline) -> None:
-    """Return as soon as `condition()` holds; raise `DeadlineExceeded` when it does not in time."""
+    """Poll until `condition()` is true; raise `DeadlineExceeded` on timeout."""
     while not condition():
-        deadline.check("waiting for a condition of a test")
+        deadline.check("waiting for a test condition")
         time.sleep(0.005)
 
 
@@ -101,12 +101,12 @@ def token(handle: ChunkHandle, rights: Rights, lifetime_s: float = 60.0) -> byte
 
 
 def info(server: LoopbackChunkServer) -> ServerInfo:
-    """Return a server as clients are told of it."""
+    """Return the `ServerInfo` that a client would receive for the server."""
     return ServerInfo(server.store.server_id, server.path.name, server.address, "", is_alive=True)
 
 
 def target_on(servers: list[LoopbackChunkServer], lifetime_s: float = 60.0) -> WriteTarget:
-    """Return a fresh chunk for these servers, in chain order."""
+    """Return a write target for a new chunk on these servers, in chain order."""
     handle = new_chunk_handle()
     return WriteTarget(handle, token(handle, Rights.WRITE, lifetime_s), tuple(map(info, servers)))
 

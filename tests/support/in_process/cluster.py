@@ -1,10 +1,10 @@
-"""A whole cluster in this process: real masters' services and chunk services on real sockets, over memory.
+"""An in-process cluster: the real master and chunk services on real sockets, with in-memory storage.
 
-The masters share an in-memory log and one asyncio loop in a thread; chunk servers are threads with stores in memory or
-in folders.
+The masters share an in-memory log and one asyncio loop in a thread. Chunk servers are threads whose stores are in
+memory or in directories.
 
-The chunk servers never beat again after the start, and the masters hold them for alive all the same: whoever stops one
-tests what a client does in the time before the masters notice.
+Chunk servers send only one heartbeat, and the masters keep treating them as alive. Stopping one therefore tests how a
+client behaves before the masters detect the failure.
 """
 
 from __future__ import annotations
@@ -41,18 +41,21 @@ from tests.support.doubles.memory_store import MemoryStore
 
 T = TypeVar("T")
 
-CAPACITY = 1 << 40  # bytes; memory is only taken when it is written
-HEARTBEAT_S = 3600.0  # so long a silence is no sign of anything
+CAPACITY = 1 << 40  # bytes; memory is allocated only on write
+HEARTBEAT_S = 3600.0  # long enough that no server is declared late during a test
 LIMITS = ServeLimits(drain_s=0.5)
 CLUSTER = "memory"
 
 
 class MemoryChunkServer:
-    """One chunk server. `intercept` gets each connection first, and says whether the real service may have it."""
+    """One chunk server. If `intercept` is set, it sees each connection first and returns whether to serve it."""
 
     def __init__(self, name: str, key: ClusterKey, folder: Path | None = None, *, is_on_disk: bool = False) -> None:
-        """`folder`: for the tails of record append, which are files also here; None: it keeps none. `is_on_disk`: the
-        store is in that folder, too."""
+        """Start the server.
+
+        `folder` holds record append tails, which are always files; with None the server has no tails. With
+        `is_on_disk`, the chunk store is in that directory too.
+        """
         self.tail_disks: list[Disk] = []
         if folder is not None:
             folder.mkdir()
@@ -72,13 +75,13 @@ class MemoryChunkServer:
         self.start()
 
     def open_store(self) -> None:
-        """Read what is on the disk, if there is one."""
+        """Open the on-disk store, if the server has one."""
         if self.disk is not None:
             self.store = FileStore([self.disk], CLUSTER, disk_reserve=0, fsync=False)
 
     def start(self) -> None:
-        """Listen again, at the address of the first start."""
-        self.address = self.address or f"127.0.0.1:{free_ports(1)[0]}"  # nobody else gets it while this one is stopped
+        """Start listening. A restarted server keeps its address."""
+        self.address = self.address or f"127.0.0.1:{free_ports(1)[0]}"  # the port is not reused while stopped
         listener = Listener.bind(self.address)
         self.service = ChunkService(
             store=self.store,
@@ -97,7 +100,7 @@ class MemoryChunkServer:
         self._thread.start()
 
     def open_door(self) -> None:
-        """Hand open replicas over to readers in this process, as a daemon does to those of its machine."""
+        """Serve short-circuit local reads to clients in this process, as the daemon does on its machine."""
         door = LocalListener.open(self.store.server_id)
         self._door = threading.Thread(
             target=serve_forever, args=(door, self._key, self.service.local.handle, LIMITS, self._stop), daemon=True
@@ -124,7 +127,7 @@ class MemoryChunkServer:
 
 
 class MemoryMaster:
-    """One master; it answers at its port, whoever leads."""
+    """One master. It listens on its port whether or not it is the leader."""
 
     def __init__(self, config: ClusterConfig, name: str, group: MemoryGroup, key: ClusterKey, clock: Clock) -> None:
         self.name = name
@@ -141,7 +144,7 @@ class MemoryMaster:
 
 
 class MemoryCluster:
-    """Masters m1.. and chunk servers c1..; m1 leads at first. Use it as a context manager."""
+    """Masters m1, m2, ... and chunk servers c1, c2, ...; m1 is the first leader. Use it as a context manager."""
 
     def __init__(
         self,
@@ -154,7 +157,7 @@ class MemoryCluster:
         clock: Clock = SYSTEM_CLOCK,
         is_on_disk: bool = False,
     ) -> None:
-        """`clock`: the masters'; `is_on_disk`: chunk servers keep replicas in `folder`/c1/disk and so on."""
+        """`clock` is the masters' clock. With `is_on_disk`, replicas are stored in `folder`/c1/disk and so on."""
         secret = folder / "secret"
         make_secret(secret)
         self.key = ClusterKey.load(secret, CLUSTER)
@@ -172,7 +175,7 @@ class MemoryCluster:
             for number in range(1, chunk_servers + 1)
         ]
         self.lead("m1")
-        self.run(self.masters[0].service.upgrade.raise_level("a new cluster"))  # as its own duty would
+        self.run(self.masters[0].service.upgrade.raise_level("a new cluster"))  # as `FoundingDuty` would
 
     def _make_config(
         self, folder: Path, secret: Path, masters: int, chunk_size: int, replication: int
@@ -195,7 +198,7 @@ class MemoryCluster:
         )
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run something on the masters' loop."""
+        """Run a coroutine on the masters' event loop and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(30)
 
     async def _start_masters(self) -> None:
@@ -207,7 +210,7 @@ class MemoryCluster:
         address = self.config.master(master.name).address
         master.server = await AioServer.start(address, self.key, master.service.handle, allowed=master.service.allowed)
 
-    # --- the test's hands ---------------------------------------------------------------------------------
+    # --- test controls --------------------------------------------------------------------------------
 
     def access(self) -> ClusterAccess:
         return ClusterAccess.from_config(self.config)
@@ -257,7 +260,7 @@ class MemoryCluster:
             channel.call(Heartbeat(store.server_id, incarnation, CAPACITY, CAPACITY, 0, 0, disks), deadline)
             channel.call(ChunkReport(store.server_id, incarnation, 1, 0, is_last=True, replicas=held), deadline)
 
-    # --- the end --------------------------------------------------------------------------------------------
+    # --- shutdown -------------------------------------------------------------------------------------
 
     def close(self) -> None:
         for server in self.chunk_servers:

@@ -1,7 +1,7 @@
-"""A cluster in this process, mounted on two folders as on two machines, each with a server of its own.
+"""An in-process cluster with two FUSE mounts, each served by its own daemon as if on separate machines.
 
-All file operations are made by other programs with a time limit, and a guard ends the servers of folders that hang:
-nothing else could end who waits for them.
+All file operations run in subprocesses with a timeout. A watchdog kills the daemons of hung mounts, which is the only
+way to release processes that are blocked on them.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from dfs.mount.device import DEVICE, HELPER, detach, mount, mounts
 from dfs.net.parts import NewAttributes
 from tests.support.in_process.cluster import MemoryCluster
 
-TIMEOUT_S = 60.0  # for one program
-GUARD_S = 240.0  # for all of them; a good day needs a tenth
+TIMEOUT_S = 60.0  # for one subprocess
+GUARD_S = 240.0  # watchdog timeout for all of them; about ten times the usual duration
 
-# A program that begins in a mounted folder asks the masters, which are in this process, at once. Until it has begun,
-# vfork holds all threads of a Python before 3.11.4.
+# A subprocess whose working directory is on a mount immediately needs the masters, which run in this process.
+# Before Python 3.11.4, vfork blocks all threads until the subprocess has started, which would deadlock.
 subprocess._USE_VFORK = False  # type: ignore[attr-defined]
 
 
 def why_not() -> str:
-    """Return why nothing can be mounted here, "" when it can."""
+    """Return why FUSE mounts are unavailable here, or "" if they are available."""
     if not DEVICE.exists():
         return f"{DEVICE} is missing: the kernel has no FUSE, or the container was started without --device {DEVICE}"
     if not os.access(DEVICE, os.R_OK | os.W_OK):
-        return f"this user may not open {DEVICE}"
+        return f"this user has no permission to open {DEVICE}"
     if os.geteuid() and shutil.which(HELPER) is None:
-        return f"{HELPER} is missing, which mounts for users who are not root"
+        return f"{HELPER} is missing; non-root users need it to mount"
     return ""
 
 
 class Folders:
-    """A cluster in this process, and two mounts of it, each with a server of its own."""
+    """An in-process cluster and two mounts of it, each with its own daemon."""
 
     def __init__(self, cluster: MemoryCluster, base: Path) -> None:
         self.cluster = cluster
@@ -83,24 +83,24 @@ class Folders:
 
 
 def require_permission(folder: Path) -> None:
-    """Skip the tests where the kernel lets nobody mount, as in a container without CAP_SYS_ADMIN."""
+    """Skip the test if the kernel does not permit mounting, as in a container without CAP_SYS_ADMIN."""
     folder.mkdir()
     try:
         fd = mount(folder, "a try")
     except OSError as error:
         if any(os.strerror(number) in str(error) for number in (errno.EPERM, errno.EACCES)):
-            pytest.skip(f"nothing may be mounted here: {error}")
+            pytest.skip(f"mounting is not permitted here: {error}")
         raise
-    os.close(fd)  # first: nobody answers it
+    os.close(fd)  # close first, because no daemon serves this mount
     detach(folder)
 
 
 def cut(base: Path) -> None:
-    """End the servers of all folders below `base`, which frees who waits for them, and take the folders away."""
+    """Kill the daemons of all mounts below `base`, which releases blocked processes, and unmount them."""
     for log in base.glob("*.log"):
         for pid in dict.fromkeys(re.findall(r"pid=(\d+)", log.read_text(encoding="utf-8", errors="replace"))):
             with contextlib.suppress(OSError):
-                if os.fsencode(base) in (Path("/proc") / pid / "cmdline").read_bytes():  # else it is another's by now
+                if os.fsencode(base) in (Path("/proc") / pid / "cmdline").read_bytes():  # otherwise the PID was reused
                     os.kill(int(pid), signal.SIGKILL)
     for found in mounts():
         if found.folder.is_relative_to(base):
@@ -110,9 +110,9 @@ def cut(base: Path) -> None:
 
 @contextlib.contextmanager
 def mounted_folders(base: Path, guard_s: float = GUARD_S) -> Iterator[Folders]:
-    """Mount a cluster of the test's own twice below `base`; skip the test where nothing can be mounted.
+    """Mount a new cluster twice below `base`; skip the test if mounting is not possible.
 
-    After `guard_s` all ends.
+    After `guard_s` seconds, a watchdog kills both mounts.
     """
     if reason := why_not():
         pytest.skip(reason)

@@ -1,4 +1,4 @@
-"""A leader that heals pretended chunk servers under a fake clock, for tests."""
+"""A test harness in which a leader heals fake chunk servers under a fake clock."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def run(test: Coroutine[Any, Any, None]) -> None:
 
 
 class Scene:
-    """Three masters and pretended servers; `pass_time` lets those that are not in `away` beat and the duties run."""
+    """Three masters and fake chunk servers. `pass_time` runs the tasks and heartbeats, except of servers in `away`."""
 
     def __init__(self, trio: MasterTrio, servers: list[PretendServer]) -> None:
         self.trio = trio
         self.servers = {server.name: server for server in servers}
         self.away: set[str] = set()
-        self.turn_s = 1  # between two heartbeats of each server, and two turns of all duties
+        self.turn_s = 1  # interval between heartbeats and between task runs
 
     @classmethod
     async def begin(cls, servers: int, *, racks: str = "", **settings: Any) -> Scene:
@@ -39,7 +39,7 @@ class Scene:
         scene = cls(trio, [])
         for number in range(1, servers + 1):
             await scene.join(number, rack=racks[number - 1 : number])
-        await scene.pass_time(3)  # their first reports are compared
+        await scene.pass_time(3)  # so that their first reports are compared
         return scene
 
     async def join(self, number: int, *, rack: str = "", free: int = 1000 * MIB) -> PretendServer:
@@ -61,7 +61,8 @@ class Scene:
     async def pass_time(self, seconds: int) -> None:
         service = self.trio.leader
         liveness = LivenessDuty(self.trio.config, service.state, service.view, self.trio.clock)
-        healers = [duty for duty in service.healing_duties() if not isinstance(duty, ClocksDuty)]  # it dials masters
+        # That one uses sockets.
+        healers = [duty for duty in service.healing_duties() if not isinstance(duty, ClocksDuty)]
         writers = WritersDuty(service.writers, service.state, service.reports, service.leadership)
         duties = [liveness, ReportsDuty(service.reports), writers, *healers]
         for _ in range(0, seconds, self.turn_s):

@@ -1,8 +1,8 @@
-"""Healing by seeds: files come and go, chunk servers fall silent and lose disks, leaders change, orders come late.
+"""Randomized healing simulation: file churn, server outages, disk loss, leader changes and delayed orders.
 
 A failing seed replays exactly: `python -m tests.support.in_process.healing_world 17 18`.
 
-The masters are real, chunk servers are pretended: what each holds is known, so what the masters believe can be judged.
+The masters are real and the chunk servers are fakes with known contents, against which the chunk map is checked.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ from tests.support.in_process.masters import MasterTrio, PretendServer
 SERVERS = 6
 RACKS = 3
 SIZE = 1000  # bytes of each chunk
-STEPS = 150  # seconds of one seed
-NO_CALL = CallId(SessionId(b""), 0, 0)  # of a put that goes on
-QUIET_STEPS_MAX = 200  # seconds without faults after which all must be well
+STEPS = 150  # simulated seconds per seed
+NO_CALL = CallId(SessionId(b""), 0, 0)  # placeholder until the put commits
+QUIET_STEPS_MAX = 200  # seconds without faults within which the cluster must heal
 
 
 class LateServer(PretendServer):
-    """A chunk server that copies and deletes when it comes to it, and may not hear what it is answered."""
+    """A chunk server that executes orders after a random delay and may lose heartbeat replies."""
 
     def __init__(self, world: HealingWorld, number: int) -> None:
         super().__init__(world.trio, number, rack=f"r{number % RACKS}")
@@ -57,7 +57,7 @@ class LateServer(PretendServer):
         self.began(self.incarnation)
 
     def began(self, incarnation: bytes) -> None:
-        """Run again: what was not told yet stands in the full report."""
+        """Restart the server. Unreported changes are dropped; the full report covers them."""
         self.is_up, self.incarnation = True, incarnation
         self._changed: dict[ChunkHandle, ReplicaReport | None] = {}
         self._failures: list[CopyFailure] = []
@@ -65,7 +65,7 @@ class LateServer(PretendServer):
         self._to_delete: dict[ChunkHandle, None] = {}
 
     def wipe(self) -> None:
-        """Come again with empty disks, as another server at the same address."""
+        """Restart with empty disks, as a new server ID at the same address."""
         self.server_id = ServerId(self._world.rng.randbytes(ID_SIZE))
         self.replicas.clear()
         self.began(self._world.rng.randbytes(8))
@@ -83,8 +83,8 @@ class LateServer(PretendServer):
         return handle in self.replicas and handle not in self._to_delete
 
     async def turn(self) -> None:
-        """Talk to the leader, then do some of what there is to do."""
-        with contextlib.suppress(DfsError):  # the leader could not take this in: the next turn tells the same
+        """Send a heartbeat, then execute some of the pending orders."""
+        with contextlib.suppress(DfsError):  # the next heartbeat repeats the same changes
             await self._talk()
         self._copy_some()
         for handle in list(self._to_delete)[: self._world.rng.choice((0, 0, 1, 5, 100))]:
@@ -131,15 +131,15 @@ class LateServer(PretendServer):
 
 
 class HealingWorld:
-    """Masters, servers and files of one seed."""
+    """The masters, chunk servers and files of one seed."""
 
     def __init__(self, seed: int) -> None:
         self.rng = rng = Random(seed)
-        self.loss_rate = rng.choice((0.0, 0.05, 0.2))  # of answers to heartbeats
+        self.loss_rate = rng.choice((0.0, 0.05, 0.2))  # of heartbeat replies
         self.trio = MasterTrio(**{**QUICK, "balance": rng.random() < 0.5, "replicas_min": 0})
         self.servers = [LateServer(self, number) for number in range(1, SERVERS + 1)]
         self.files: dict[str, list[ChunkHandle]] = {}
-        self._puts: list[tuple[int, CommitFile]] = []  # under way, and when they end
+        self._puts: list[tuple[int, CommitFile]] = []  # (commit step, commit) of puts in progress
         self._duties: dict[str, list[Duty]] = {}
         self._step = 0
         self._is_quiet = False
@@ -158,18 +158,18 @@ class HealingWorld:
                 WritersDuty(it.writers, state, reports, it.leadership),
                 GarbageDuty(config, state, it.view, reports, clock),
                 OptionsDuty(config, state, it.leadership),
-                *(duty for duty in it.healing_duties() if not isinstance(duty, ClocksDuty)),  # that dials masters
+                *(duty for duty in it.healing_duties() if not isinstance(duty, ClocksDuty)),  # that one uses sockets
             ]
         return self
 
     # --- time -------------------------------------------------------------------------------------------------
 
     async def step(self) -> None:
-        """Let a second pass."""
+        """Advance the simulation by one second."""
         self._step += 1
         self.trio.clock.advance(1)
         for _ in range(0 if self._is_quiet else self.rng.randrange(3)):
-            with contextlib.suppress(DfsError):  # refused: too few servers, or a leader that is too young
+            with contextlib.suppress(DfsError):  # rejected: too few servers, or the leader is too new
                 await self._happen()
         for server in self.rng.sample(self.servers, len(self.servers)):
             if server.is_up:
@@ -206,11 +206,11 @@ class HealingWorld:
         elif choice < 0.985 and all(self._may_lose(server, handle) for handle in server.replicas):
             server.wipe()
         elif self._is_left_without(server):
-            server.is_up = False  # though another one may be away
+            server.is_up = False  # even if another server is already down
         await self._end_puts(self._step)
 
     async def _begin_put(self) -> None:
-        """Write chunks; the file comes at once, or much later."""
+        """Write the chunks of a put, and schedule its commit for now or much later."""
         wanted = self.rng.choice((2, 3))
         place = await self.trio.expect(AllocateReply, Allocate(self.rng.randrange(1, 4), wanted, is_kept=True))
         by_id = {server.server_id: server for server in self.servers}
@@ -218,7 +218,7 @@ class HealingWorld:
         for chunk in place.chunks:
             chain: tuple[ServerId, ...] = tuple(place.servers[index].server_id for index in chunk.chain)
             if not all(server_id in by_id and by_id[server_id].is_up for server_id in chain):
-                return  # the rest of the put is never to be
+                return  # this put never commits
             for server_id in chain:
                 by_id[server_id].take(chunk.handle)
             chunks.append(NewChunk(chunk.handle, SIZE, 7, chain))
@@ -229,7 +229,7 @@ class HealingWorld:
     async def _end_puts(self, until: int) -> None:
         for item in [item for item in self._puts if item[0] <= until]:
             self._puts.remove(item)
-            with contextlib.suppress(DfsError):  # its writer was silent for too long
+            with contextlib.suppress(DfsError):  # the put has expired
                 await self.trio.ask(msgspec.structs.replace(item[1], call=self.trio.call()))
                 self.files[item[1].path] = [chunk.handle for chunk in item[1].chunks]
 
@@ -239,7 +239,7 @@ class HealingWorld:
                 server.began(self.rng.randbytes(8))
 
     def _lose_replicas(self, server: LateServer) -> None:
-        """Let a disk fail, but take no chunk's last replica, nor any of which one is all that is wanted."""
+        """Simulate a disk failure, sparing last replicas and chunks with a replication goal of 1."""
         for handle in list(server.replicas):
             if self._may_lose(server, handle) and self.rng.random() < 0.5:
                 server.lose(handle)
@@ -249,29 +249,29 @@ class HealingWorld:
         return self._is_left_without(server, handle) and (chunk is None or chunk.goal > 1)
 
     def _is_left_without(self, server: LateServer, *handles: ChunkHandle) -> bool:
-        """Whether another server that runs has these chunks, or those of all files, and is not about to delete them."""
+        """Return whether other live servers keep these chunks (by default all) and are not about to delete them."""
         others = [other for other in self.servers if other.is_up and other is not server]
         return all(
             any(other.keeps(handle) for other in others)
             for handle in handles or (handle for file in self.files.values() for handle in file)
         )
 
-    # --- judgement ----------------------------------------------------------------------------------------------
+    # --- checks ---------------------------------------------------------------------------------------
 
     def check_left(self, handle: ChunkHandle, name: str) -> None:
-        """Raise AssertionError when a server was made to delete the last replica of a chunk that files have."""
+        """Assert that a server did not just delete the last replica of a referenced chunk."""
         if self.trio.leader.state.chunk(handle) is not None:
             assert any(handle in server.replicas for server in self.servers), f"{name} deleted the last {handle.hex()}"
 
     async def heal(self) -> None:
-        """End all faults; raise AssertionError unless every chunk gets its replicas, where the masters say they are."""
+        """Stop all faults, and assert that every chunk reaches its goal on the servers that the chunk map lists."""
         self._is_quiet, self.loss_rate = True, 0.0
         self._bring_back()
         await self._end_puts(self._step + STEPS)
         for _ in range(QUIET_STEPS_MAX):
             await self.step()
             for server in self.trio.leader.state.servers():
-                with contextlib.suppress(DfsError):  # a young leader answers later
+                with contextlib.suppress(DfsError):  # a new leader rejects it at first
                     await self.trio.ask(DecommissionServer(server.name, is_cancel=True))
             if not (wrong := self._wrong()):
                 break
@@ -297,8 +297,8 @@ async def _run(seed: int) -> HealingWorld:
 
 
 def run_seed(seed: int) -> HealingWorld:
-    """Run one seed and judge it; return its world."""
-    with patch.object(os, "urandom", Random(seed).randbytes):  # by which ids are drawn
+    """Run and check one seed; return its world."""
+    with patch.object(os, "urandom", Random(seed).randbytes):  # makes generated IDs deterministic
         try:
             return asyncio.run(_run(seed))
         except BaseException as error:
@@ -307,7 +307,7 @@ def run_seed(seed: int) -> HealingWorld:
 
 
 def main() -> None:
-    """Run the seeds from the first argument up to the second."""
+    """Run the seeds from the first argument up to, but excluding, the second."""
     first, end = map(int, sys.argv[1:3])
     count = sum(len(run_seed(seed).files) for seed in range(first, end))
     print(f"{end - first} seeds: {count} files healed")

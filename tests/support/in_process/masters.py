@@ -1,6 +1,6 @@
-"""Masters and chunk servers in one process without sockets: the real service over the in-memory log and a fake clock.
+"""The real master service over an in-memory log and a fake clock, in one process and without sockets.
 
-`MasterTrio` are the masters of a test; `PretendServer` says what a chunk server says to them.
+`MasterTrio` holds the masters of a test, and `PretendServer` sends them a chunk server's messages.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ ReplyT = TypeVar("ReplyT", bound=Message)
 
 
 class MasterTrio:
-    """Three masters `m1` to `m3`; `await start()` makes m1 the leader. Keywords override the configuration."""
+    """Three masters, `m1` to `m3`; `await start()` makes m1 the leader. Keywords override the configuration."""
 
     def __init__(self, names: Collection[str] = ("m1", "m2", "m3"), **overrides: Any) -> None:
         settings: dict[str, Any] = {"chunk_size": MIB, "replicas_min": 1, **overrides}
@@ -71,14 +71,14 @@ class MasterTrio:
         self._sequence = 0
 
     async def start(self) -> MasterTrio:
-        """Start all masters; the first one leads."""
+        """Start all masters and elect the first."""
         for name in self.group.names:
             await self.start_master(name)
         self.group.elect(self.group.names[0])
         return self
 
     async def start_master(self, name: str) -> MasterService:
-        """Start or restart one master with an empty state, which the log fills."""
+        """Start or restart a master with an empty state, which is rebuilt from the log."""
         state = MasterState()
         hears: list[MasterService] = []
 
@@ -103,11 +103,11 @@ class MasterTrio:
 
     @property
     def leader(self) -> MasterService:
-        assert self.group.leader is not None, "no master leads"
+        assert self.group.leader is not None, "there is no leader"
         return self.services[self.group.leader]
 
     async def ask(self, message: Message, *, to: str | None = None, timeout_s: float = 30.0) -> Message:
-        """Hand a request to one master (the leader); its ErrorReply is raised as its error, as a channel would."""
+        """Send a request to a master, by default the leader. An `ErrorReply` is raised, as a channel would do."""
         service = self.leader if to is None else self.services[to]
         reply = await service.handle(message, RequestContext("test:1", 1, Deadline.after(timeout_s)))
         if isinstance(reply, ErrorReply):
@@ -115,13 +115,13 @@ class MasterTrio:
         return reply
 
     async def expect(self, kind: type[ReplyT], message: Message, *, to: str | None = None) -> ReplyT:
-        """Ask, and check the type of the reply."""
+        """Send a request and assert the type of the reply."""
         reply = await self.ask(message, to=to)
-        assert isinstance(reply, kind), f"{kind.__name__} was expected, {reply!r} came"
+        assert isinstance(reply, kind), f"expected {kind.__name__}, got {reply!r}"
         return reply
 
     async def refused(self, message: Message, *, to: str | None = None, timeout_s: float = 30.0) -> DfsError:
-        """Ask what must fail, and return the error."""
+        """Send a request that must fail, and return the error."""
         try:
             reply = await self.ask(message, to=to, timeout_s=timeout_s)
         except DfsError as error:
@@ -129,12 +129,12 @@ class MasterTrio:
         raise AssertionError(f"{type(message).__name__} was answered with {reply!r}")
 
     def call(self) -> CallId:
-        """Return the id of a new call of the test's session; all earlier ones are acknowledged."""
+        """Return a new call ID in the test's session, acknowledging all earlier calls."""
         self._sequence += 1
         return CallId(self._session, self._sequence, self._sequence)
 
     async def store(self, path: str, size: int = 1000, *, replication: int = 0, crc: int = 7) -> list[ChunkHandle]:
-        """Put a file as a client does (but for the bytes): allocate, commit; return its chunks."""
+        """Allocate and commit a file as a client would, without writing data; return its chunks."""
         unit = self.config.chunk_size
         lengths = [min(unit, size - start) for start in range(0, size, unit)]
         allocated = await self.expect(AllocateReply, Allocate(len(lengths), replication))
@@ -152,7 +152,7 @@ class MasterTrio:
 
 
 class PretendServer:
-    """A chunk server as the masters hear it. `replicas` is what it holds, by handle."""
+    """The master-facing side of a fake chunk server. `replicas` holds its replicas by handle."""
 
     def __init__(self, trio: MasterTrio, number: int, *, rack: str = "", free: int = 1000 * MIB) -> None:
         self.trio = trio
@@ -165,13 +165,13 @@ class PretendServer:
         self.disk_state = "ok"
         self.disk_wait_ms = 0
         self.replicas: dict[ChunkHandle, ReplicaReport] = {}
-        self.fetched: list[CopyReplica] = []  # orders that `work` has done
+        self.fetched: list[CopyReplica] = []  # copy orders that `work` has executed
         self._added: list[ReplicaReport] = []
         self._removed: list[ChunkHandle] = []
         self._report_id = 0
 
     def put(self, handle: ChunkHandle, length: int, crc: int) -> ReplicaReport:
-        """Hold a replica."""
+        """Add a replica without reporting it."""
         self.replicas[handle] = ReplicaReport(handle, length, crc)
         return self.replicas[handle]
 
@@ -182,7 +182,7 @@ class PretendServer:
         )
 
     async def join(self) -> None:
-        """Register, report all there is, and beat once."""
+        """Register, send a full report, and send one heartbeat."""
         await self.register()
         await self.report()
         await self.beat()
@@ -215,7 +215,7 @@ class PretendServer:
         )
 
     async def work(self) -> HeartbeatReply:
-        """Send a heartbeat that tells what was done of the last orders, and do those of the reply."""
+        """Send a heartbeat with the results of the previous orders, and execute the orders in the reply."""
         added, removed, self._added, self._removed = self._added, self._removed, [], []
         reply = await self.beat(added, removed)
         if reply.must_register:
@@ -231,7 +231,7 @@ class PretendServer:
         return reply
 
     def pages(self, page_size: int = 5000) -> list[ChunkReport]:
-        """Return the pages of a new full report of what it holds at this moment."""
+        """Return the pages of a new full report of the current replicas."""
         self._report_id += 1
         replicas = [self.replicas[handle] for handle in sorted(self.replicas)]
         starts = range(0, max(1, len(replicas)), page_size)

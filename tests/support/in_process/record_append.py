@@ -1,9 +1,9 @@
-"""Record append without sockets: real tails, seals and state, and every message may be lost, late or cut by a crash.
+"""Randomized record append simulation: real tails, seals and state, with lost messages and crashes but no sockets.
 
 A failing seed replays exactly: `python -m tests.support.in_process.record_append 17 18`.
 
-Everything runs in one thread. A call either is lost before it arrives, or its reply is lost after it took effect, or
-its receiver crashes in the middle of writing.
+Everything runs in one thread. A call can fail in three ways: the request is lost, the reply is lost after the request
+took effect, or the receiver crashes in the middle of a write.
 """
 
 from __future__ import annotations
@@ -53,20 +53,20 @@ from dfs.net.parts import AllocatedChunk, LocatedTail, RecordGroup, ServerInfo
 
 PATH = "/log"
 SERVERS = 5
-STEPS = 120  # of one seed
-STEPS_TO_SETTLE = 8  # without faults: find out that the tail is over, that the next one is full, append
+STEPS = 120  # per seed
+STEPS_TO_SETTLE = 8  # without faults: detect the sealed tail, find the next one full, then append
 TIME_MS = 1_700_000_000_000
 DEADLINE = Deadline(float("inf"))
 T = TypeVar("T", bound=Message)
 
 
 class Faults:
-    """Which calls fail, and how. `rate` 0: none."""
+    """Decides which calls fail, and how. With a `rate` of 0, only partitions cause failures."""
 
     def __init__(self, rng: Random, rate: float) -> None:
         self._rng = rng
         self.rate = rate
-        self.cut: set[tuple[str, str]] = set()  # (from, to) that do not reach each other
+        self.cut: set[tuple[str, str]] = set()  # partitioned (source, target) pairs
 
     def strikes(self) -> bool:
         return self._rng.random() < self.rate
@@ -81,7 +81,7 @@ class Faults:
 
 
 class SimChannel:
-    """What a server's chain code talks to in place of a connection to the next server."""
+    """Replaces the connection from a server to the next server in the chain."""
 
     def __init__(self, world: TailWorld, source: str, target: str) -> None:
         self.address = target
@@ -104,11 +104,11 @@ class SimChannel:
         return SimReceived(self._reply)
 
     def close(self) -> None:
-        """Nothing is kept."""
+        """Do nothing: there is no real connection."""
 
 
 class SimReceived:
-    """A received message, as far as the chain code looks at it."""
+    """The part of a received message that the chain code uses."""
 
     def __init__(self, message: Message) -> None:
         self.message = message
@@ -124,11 +124,11 @@ class SimPeers:
         return SimChannel(self._world, self._name, address)
 
     def give(self, channel: SimChannel) -> None:
-        """Nothing is kept."""
+        """Do nothing: connections are not pooled."""
 
 
 class SimServer:
-    """One chunk server; what is on its disk outlives it, its store as well (its own crashes are tested elsewhere)."""
+    """One chunk server. Its disk and its store survive a crash; store crashes are tested elsewhere."""
 
     def __init__(self, world: TailWorld, name: str, folder: Path) -> None:
         self.name = name
@@ -140,19 +140,19 @@ class SimServer:
         self.start()
 
     def start(self) -> None:
-        """Come (back) with what is on disk."""
+        """Start or restart from the data on disk."""
         peers = cast(PeerConnections, SimPeers(self._world, self.name))
         self.service = TailService(self.store.data_disks, self.store, peers, lambda *_: None)
         self.is_up = True
 
     def has_open(self, file: tail_log.TailFile) -> bool:
-        """Whether the present process made this tail."""
+        """Return whether the current incarnation created this tail."""
         tail = self.service._open.get(file.handle)
         return tail is not None and tail.file is file
 
     def crash_while_writing(self, rng: Random, tail: tail_log.TailFile, frame: bytes) -> None:
-        """Leave any beginning of a frame on the disk, any part of its data missing, and be down."""
-        with contextlib.suppress(FileNotFoundError), tail.path.open("r+b") as file:  # a seal may have taken it away
+        """Crash, leaving a random prefix of the frame on disk and possibly corrupt data."""
+        with contextlib.suppress(FileNotFoundError), tail.path.open("r+b") as file:  # a seal may have renamed it
             if frame and rng.random() < 0.5:
                 file.seek(tail.length)
                 file.write(b"\0" * rng.randrange(200))
@@ -162,27 +162,27 @@ class SimServer:
 
 
 class SimLeadership:
-    """The log: proposals apply at once, may be lost before, and may have an unknown outcome after."""
+    """A fake log. Proposals apply immediately, but the proposal or its reply may be lost."""
 
     def __init__(self, state: MasterState, faults: Faults) -> None:
         self._state, self._faults = state, faults
 
     async def barrier(self, _deadline: Deadline) -> None:
-        """Sims have one state: it is always the newest."""
+        """Do nothing: the simulation has a single state, which is always current."""
 
     async def propose_or_raise(self, command: Message) -> Message:
         if self._faults.strikes():
             raise OutcomeUnknown("the proposal was lost")
         reply = self._state.apply(TIME_MS, command)
         if self._faults.strikes():
-            raise OutcomeUnknown("the proposal was applied, nobody heard of it")
+            raise OutcomeUnknown("the proposal was applied, but the reply was lost")
         if isinstance(reply, ErrorReply):
             raise reply.error()
         return reply
 
 
 class SimAccess:
-    """Placement by the seed, without tokens."""
+    """Seeded random placement, without tokens."""
 
     def __init__(self, world: TailWorld, replication: int) -> None:
         self._world, self._replication = world, replication
@@ -209,7 +209,7 @@ class _Config:
 
 
 class SimCoordinator(TailCoordinator):
-    """The real coordinator of one master, whose calls to chunk servers go through the world."""
+    """A master's real tail coordinator, with its calls to chunk servers routed through the simulation."""
 
     def __init__(self, world: TailWorld, name: str, replication: int) -> None:
         self._world, self._name = world, name
@@ -232,7 +232,7 @@ class SimCoordinator(TailCoordinator):
 
 
 class SimAppender:
-    """One appender: sends, hears or not, goes on with the next tail, forgets all but its identity now and then."""
+    """An appender that retries lost requests, moves on to new tails, and occasionally crashes."""
 
     def __init__(self, world: TailWorld, number: int) -> None:
         self._world, self.number = world, number
@@ -244,18 +244,18 @@ class SimAppender:
 
     @property
     def is_settled(self) -> bool:
-        """Whether all that it began is acknowledged."""
+        """Whether all of its records are acknowledged."""
         return not self._pending and not self._must_resume
 
     def crash(self) -> None:
-        """Lose all but the identity."""
+        """Lose all state except the appender's identity."""
         self._pending, self._tail, self._must_resume = [], None, True
 
     def step(self) -> None:
-        """Try once to get one batch (the present one, or a new one) appended."""
+        """Make one attempt to append the pending batch, or a new batch if none is pending."""
         rng = self._world.rng
         if self._world.is_appending:
-            return  # one thread: this one would wait for the round that waits for it
+            return  # single thread: a nested append would deadlock with the round in progress
         if self._must_resume:
             self._resume()
             return
@@ -317,7 +317,8 @@ class TailWorld:
         self.servers = {f"c{number}": SimServer(self, f"c{number}", folder / f"c{number}") for number in range(SERVERS)}
         for server in self.servers.values():
             self.state.apply(TIME_MS, PutServer(server.server_id, server.name, server.name, "r"))
-        self.coordinators = [SimCoordinator(self, name, replication) for name in ("m1", "m2")]  # a deposed leader, too
+        # One acts as a deposed leader.
+        self.coordinators = [SimCoordinator(self, name, replication) for name in ("m1", "m2")]
         self.appenders = [SimAppender(self, number + 1) for number in range(appenders)]
         self.acknowledged: list[Acknowledged] = []
         self.is_appending = False
@@ -327,7 +328,7 @@ class TailWorld:
     # --- calls ------------------------------------------------------------------------------------------------
 
     def call(self, source: str, target: str, message: Message, payload: bytes) -> tuple[Message, bytes | None]:
-        """Let one server answer, or fail like a network and a machine do."""
+        """Deliver a call to a server, injecting network faults and crashes."""
         server = self.servers[target]
         self.interleave()
         self.faults.check_reached(source, target)
@@ -345,7 +346,7 @@ class TailWorld:
         return answer
 
     def interleave(self) -> None:
-        """Between any two steps of a call something else may happen: a seal within a round, a round within a seal."""
+        """Randomly run a concurrent event in the middle of a call: a seal during a round, or a round during a seal."""
         if self._is_interleaved or self.rng.random() >= self.interleave_rate:
             return
         self._is_interleaved = True
@@ -361,14 +362,14 @@ class TailWorld:
             self._is_interleaved = False
 
     def open(self, broken: ChunkHandle) -> Any:
-        """Ask one of the masters for the tail; None when that fails this time."""
+        """Ask a random master for the open tail; return None on failure."""
         if self._is_sealing:
-            return None  # one loop: an appender within a seal goes on with the tail it knows
+            return None  # no nested event loops: during a seal, the appender keeps its current tail
         coordinator = self.rng.choice(self.coordinators)
         return self._on_loop(coordinator.open(OpenTail(PATH, True, broken), DEADLINE))
 
     def seal(self, handle: ChunkHandle) -> None:
-        """Let one of the masters seal a tail, or try."""
+        """Have a random master try to seal a tail."""
         self._on_loop(self.rng.choice(self.coordinators).seal(PATH, handle))
 
     def _on_loop(self, work: Coroutine[Any, Any, Any]) -> Any:
@@ -383,7 +384,7 @@ class TailWorld:
     # --- steps ------------------------------------------------------------------------------------------------
 
     def run(self, steps: int) -> None:
-        """Let the seed choose what happens."""
+        """Run `steps` random steps."""
         with _disk_crashes(self):
             for _ in range(steps):
                 self.step()
@@ -404,7 +405,7 @@ class TailWorld:
         elif choice < 0.96:
             tail = self.state.tails.at(PATH)
             if tail is not None:
-                self.open(tail.handle)  # a reader, or an appender that is wrong, accuses a good tail
+                self.open(tail.handle)  # a client wrongly reports a healthy tail as broken
         elif choice < 0.98:
             self.report(self.rng.choice(list(self.servers.values())))
         else:
@@ -413,7 +414,7 @@ class TailWorld:
                     server.start()
 
     def report(self, server: SimServer) -> None:
-        """Let a server tell one of the masters of its tails, and drop what that says; some may become replicas."""
+        """Send a server's tail report to a master and drop tails as told. Some tails may become replicas."""
         if not server.is_up:
             return
         coordinator = self.rng.choice(self.coordinators)
@@ -426,7 +427,7 @@ class TailWorld:
         self.servers[name].start()
 
     def read(self) -> None:
-        """Read like a client: what the masters say, then the head. What was seen once must never change."""
+        """Read the sealed extents and then the tail, like a client. Data that was read once must never change."""
         content = self.content()
         tail = self.state.tails.at(PATH)
         if tail is not None:
@@ -449,11 +450,11 @@ class TailWorld:
 
     @property
     def sealed_count(self) -> int:
-        """How many sealed tails the file holds."""
+        """The number of sealed tails in the file."""
         return self.state.stat(PATH).extent_count
 
     def content(self) -> bytes:
-        """Return the sealed content, and check that all replicas of each chunk are alike."""
+        """Return the sealed content, asserting that all replicas of each chunk are identical."""
         try:
             view = self.state.extents(PATH, 0, 1000, 0)
         except DfsError:
@@ -473,7 +474,7 @@ class TailWorld:
         return b"".join(pieces)
 
     def close(self) -> None:
-        """Let go of the disks."""
+        """Close the chunk stores."""
         for server in self.servers.values():
             server.store.close()
 
@@ -488,7 +489,7 @@ class TailWorld:
             while not appender.is_settled or not steps:
                 appender.step()
                 steps += 1
-                assert steps < STEPS_TO_SETTLE, f"appender {appender.number} gets nothing done although nothing fails"
+                assert steps < STEPS_TO_SETTLE, f"appender {appender.number} makes no progress without faults"
         self.read()
         tail = self.state.tails.at(PATH)
         if tail is not None:
@@ -501,11 +502,11 @@ class TailWorld:
 
 
 class _CrashedError(Exception):
-    """The process of a server ends here."""
+    """Simulates the death of a server process."""
 
 
 class _disk_crashes:  # noqa: N801 - used like a function
-    """While active, a write to a tail may end in the middle, together with its server; the dead write nothing."""
+    """While active, a server may crash in the middle of a tail write. A crashed server writes nothing more."""
 
     def __init__(self, world: TailWorld) -> None:
         self._world = world
@@ -526,7 +527,7 @@ class _disk_crashes:  # noqa: N801 - used like a function
                 world.interleave()
                 if world.rng.random() >= world.crash_rate:
                     return
-                self._server(file).is_up = False  # after the sync, before anybody heard of it
+                self._server(file).is_up = False  # after the fsync, before the acknowledgement
                 raise _CrashedError
             self._check_running(file)
             self._server(file).crash_while_writing(world.rng, file, tail_log.encode_round(file.handle, item))
@@ -536,7 +537,7 @@ class _disk_crashes:  # noqa: N801 - used like a function
         tail_log.TailFile.stage = cast(Any, staging)  # type: ignore[method-assign]
 
     def _check_running(self, file: tail_log.TailFile) -> None:
-        """Raise when the process that made this tail has ended meanwhile."""
+        """Raise if the incarnation that created this tail has crashed."""
         if not self._server(file).has_open(file):
             raise _CrashedError
 
@@ -548,7 +549,7 @@ class _disk_crashes:  # noqa: N801 - used like a function
 
 
 def run_seed(seed: int, steps: int = STEPS) -> tuple[TailWorld, int]:
-    """Run one seed and judge it; return its world and how many records the file holds."""
+    """Run and check one seed; return its world and the number of records in the file."""
     memory = Path("/dev/shm")
     folder = Path(tempfile.mkdtemp(prefix="dfs-tails-", dir=memory if memory.is_dir() else None))
     try:
@@ -563,11 +564,11 @@ def run_seed(seed: int, steps: int = STEPS) -> tuple[TailWorld, int]:
         raise
     finally:
         shutil.rmtree(folder)
-        gc.collect()  # a world is full of cycles, and its tails are open files
+        gc.collect()  # the world has reference cycles that keep tail files open
 
 
 def main() -> None:
-    """Run the seeds from the first argument up to the second."""
+    """Run the seeds from the first argument up to, but excluding, the second."""
     first, end = map(int, sys.argv[1:3])
     records = seals = 0
     for seed in range(first, end):

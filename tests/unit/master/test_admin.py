@@ -1,4 +1,4 @@
-"""Does a master hand over, write checkpoints, end upgrades and answer old reads only as it may? Without Raft."""
+"""Leadership transfer, checkpoints, stale reads and upgrades, over the in-memory log."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def run(test: Callable[[MasterTrio], Awaitable[None]]) -> None:
     asyncio.run(body())
 
 
-def test_the_leader_hands_over_to_the_master_that_is_named() -> None:
+def test_leadership_is_transferred_to_the_named_master() -> None:
     async def test(trio: MasterTrio) -> None:
-        for _ in range(2):  # asked twice, it is done already
+        for _ in range(2):  # the request is idempotent
             reply = await trio.expect(TransferLeadershipReply, TransferLeadership("m2"))
             assert (reply.leader, trio.group.leader) == ("m2", "m2")
         refused = await trio.refused(TransferLeadership("m3"), to="m1")
@@ -63,7 +63,7 @@ def test_the_leader_hands_over_to_the_master_that_is_named() -> None:
     run(test)
 
 
-def test_nobody_leads_who_is_unknown_or_out_of_reach() -> None:
+def test_transfer_to_an_unknown_or_unreachable_master_fails() -> None:
     async def test(trio: MasterTrio) -> None:
         refused = await trio.refused(TransferLeadership("m9"))
         assert isinstance(refused, InvalidArgument)
@@ -75,7 +75,7 @@ def test_nobody_leads_who_is_unknown_or_out_of_reach() -> None:
     run(test)
 
 
-def test_a_leader_that_stops_hands_over_to_a_master_that_can_lead_and_sends_callers_there() -> None:
+def test_stopping_leader_transfers_leadership_and_redirects_clients() -> None:
     async def test(trio: MasterTrio) -> None:
         trio.group.cut_off("m2")
         await trio.services["m1"].leadership.retire(Deadline.after(5))
@@ -86,7 +86,7 @@ def test_a_leader_that_stops_hands_over_to_a_master_that_can_lead_and_sends_call
     run(test)
 
 
-def test_a_leader_that_nobody_can_follow_and_a_follower_stop_without_handing_over() -> None:
+def test_follower_or_leader_without_successor_stops_without_transfer() -> None:
     async def test(trio: MasterTrio) -> None:
         await trio.services["m2"].leadership.retire(Deadline.after(5))
         assert trio.group.leader == "m1"
@@ -97,7 +97,7 @@ def test_a_leader_that_nobody_can_follow_and_a_follower_stop_without_handing_ove
     run(test)
 
 
-def test_any_master_writes_a_checkpoint_and_gives_it_away_in_pieces(
+def test_any_master_writes_a_checkpoint_and_serves_it_in_pieces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dfs.net.messages.CHECKPOINT_PIECE_MAX", 100)
@@ -126,7 +126,7 @@ def test_any_master_writes_a_checkpoint_and_gives_it_away_in_pieces(
     run(test)
 
 
-def test_a_checkpoint_for_an_export_is_the_leaders_alone(tmp_path: Path) -> None:
+def test_only_the_leader_writes_a_checkpoint_for_an_export(tmp_path: Path) -> None:
     async def test(trio: MasterTrio) -> None:
         trio.logs["m2"].disk = tmp_path
         assert isinstance(await trio.refused(WriteCheckpoint(is_current=True), to="m2"), NotLeader)
@@ -135,7 +135,7 @@ def test_a_checkpoint_for_an_export_is_the_leaders_alone(tmp_path: Path) -> None
     run(test)
 
 
-def test_a_checkpoint_that_was_replaced_is_told_apart_from_its_end(tmp_path: Path) -> None:
+def test_replaced_checkpoint_and_bad_offset_give_different_errors(tmp_path: Path) -> None:
     async def test(trio: MasterTrio) -> None:
         trio.logs["m1"].disk = tmp_path
         first = (await trio.expect(WriteCheckpointReply, WriteCheckpoint())).checkpoint
@@ -153,10 +153,10 @@ def test_a_piece_of_a_checkpoint_fits_into_a_frame() -> None:
     assert messages.CHECKPOINT_PIECE_MAX < 8 * 1024 * 1024 - 1024
 
 
-# --- reads that allow an age
+# --- stale reads --------------------------------------------------------------------------------------
 
 
-def test_a_follower_answers_only_within_the_age_that_it_can_prove() -> None:
+def test_follower_serves_stale_reads_only_within_its_staleness_bound() -> None:
     async def test(trio: MasterTrio) -> None:
         await trio.ask(MakeDirectory(trio.call(), "/a"))
         log = trio.logs["m2"]
@@ -174,7 +174,7 @@ def test_a_follower_answers_only_within_the_age_that_it_can_prove() -> None:
     run(test)
 
 
-def test_old_reads_are_answered_while_nobody_leads() -> None:
+def test_stale_reads_work_without_a_leader() -> None:
     async def test(trio: MasterTrio) -> None:
         await trio.ask(MakeDirectory(trio.call(), "/a"))
         trio.logs["m2"].age_s = 1.0
@@ -186,7 +186,7 @@ def test_old_reads_are_answered_while_nobody_leads() -> None:
     run(test)
 
 
-def test_a_follower_takes_no_server_for_dead_only_because_it_hears_none() -> None:
+def test_follower_presumes_all_servers_alive() -> None:
     async def test(trio: MasterTrio) -> None:
         servers = [PretendServer(trio, number) for number in (1, 2, 3)]
         for server in servers:
@@ -211,7 +211,7 @@ async def _register(trio: MasterTrio, server: PretendServer, level: int) -> None
     )
 
 
-def test_an_upgrade_is_finished_when_every_node_runs_the_new_release_and_not_before() -> None:
+def test_upgrade_finishes_only_when_every_node_is_upgraded() -> None:
     async def test(trio: MasterTrio) -> None:
         async def missing() -> tuple[str, ...]:
             reply = await trio.expect(FinishUpgradeReply, FinishUpgrade())
@@ -237,7 +237,7 @@ def test_an_upgrade_is_finished_when_every_node_runs_the_new_release_and_not_bef
     run(test)
 
 
-def test_an_upgrade_is_finished_when_every_master_has_it_on_its_disk_and_asking_again_goes_on(
+def test_upgrade_finishes_only_when_every_master_has_persisted_the_level(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test(trio: MasterTrio) -> None:
@@ -247,10 +247,10 @@ def test_an_upgrade_is_finished_when_every_master_has_it_on_its_disk_and_asking_
         trio.group.doze("m3")
         for is_plan in (False, True, False):
             reply = await finish(is_plan=is_plan)
-            assert reply == FinishUpgradeReply(LEVEL, LEVEL, ("master m3",)), "an older program could start there"
+            assert reply == FinishUpgradeReply(LEVEL, LEVEL, ("master m3",)), "an older version could still start there"
         trio.group.cut_off("m3")
         trio.group.elect("m2")
-        assert (await finish()).missing == ("master m3",), "another leader goes on with it"
+        assert (await finish()).missing == ("master m3",), "the next leader continues the upgrade"
         trio.group.heal("m3")
         trio.group.wake("m3")
         assert await finish() == FinishUpgradeReply(LEVEL, LEVEL, ())
@@ -259,18 +259,18 @@ def test_an_upgrade_is_finished_when_every_master_has_it_on_its_disk_and_asking_
     run(test)
 
 
-def test_a_finish_that_its_leader_did_not_survive_is_brought_to_its_end() -> None:
+def test_next_leader_completes_an_interrupted_finish_upgrade() -> None:
     async def test(trio: MasterTrio) -> None:
         await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
         trio.group.elect("m2")
         assert not trio.leader.state.life
         assert (await trio.expect(FinishUpgradeReply, FinishUpgrade())).missing == ()
-        assert trio.leader.state.life, "chunks name their writers"
+        assert trio.leader.state.life, "chunk handles can embed writer IDs"
 
     run(test)
 
 
-def test_a_drained_server_and_a_removed_one_do_not_keep_an_upgrade_from_its_end() -> None:
+def test_drained_server_does_not_block_an_upgrade() -> None:
     async def test(trio: MasterTrio) -> None:
         server = PretendServer(trio, 1)
         await server.join()
@@ -283,7 +283,7 @@ def test_a_drained_server_and_a_removed_one_do_not_keep_an_upgrade_from_its_end(
     run(test)
 
 
-def test_a_new_leader_waits_until_it_has_heard_every_server() -> None:
+def test_upgrade_under_a_new_leader_waits_for_every_server_to_register() -> None:
     async def test(trio: MasterTrio) -> None:
         server = PretendServer(trio, 1)
         await _register(trio, server, LEVEL)
@@ -297,7 +297,7 @@ def test_a_new_leader_waits_until_it_has_heard_every_server() -> None:
 
 
 @pytest.mark.parametrize("was_used", [False, True])
-def test_only_a_cluster_that_never_had_a_file_begins_at_the_newest_level_by_itself(was_used: bool) -> None:
+def test_only_a_never_used_cluster_raises_its_level_automatically(was_used: bool) -> None:
     async def test(trio: MasterTrio) -> None:
         duty = FoundingDuty(trio.leader.upgrade, trio.leader.state)
         trio.group.cut_off("m3")
@@ -305,7 +305,7 @@ def test_only_a_cluster_that_never_had_a_file_begins_at_the_newest_level_by_itse
             await trio.ask(MakeDirectory(trio.call(), "/d"))
             await trio.ask(messages.RemoveDirectory(trio.call(), "/d"))
         await duty.run_once()
-        assert trio.leader.state.level == LEVEL_FIRST, "m3 may be an older program"
+        assert trio.leader.state.level == LEVEL_FIRST, "m3 may run an older version"
         trio.group.heal("m3")
         await duty.run_once()
         assert trio.leader.state.level == (LEVEL_FIRST if was_used else LEVEL)
@@ -313,18 +313,18 @@ def test_only_a_cluster_that_never_had_a_file_begins_at_the_newest_level_by_itse
     run(test)
 
 
-def test_a_leader_that_has_not_applied_its_log_yet_takes_no_old_cluster_for_a_new_one() -> None:
+def test_leader_with_unapplied_log_does_not_treat_an_old_cluster_as_new() -> None:
     async def test(trio: MasterTrio) -> None:
         leader = trio.leader
         applies_late(trio, MakeDirectory(trio.call(), "/d"))
         await FoundingDuty(leader.upgrade, leader.state).run_once()
         assert leader.state.stat("/d").inode
-        assert leader.state.level == LEVEL_FIRST, "older programs may still be wanted back"
+        assert leader.state.level == LEVEL_FIRST, "rollback must stay possible"
 
     run(test)
 
 
-def test_a_leader_that_has_not_applied_its_log_yet_keeps_the_attributes_of_new_files() -> None:
+def test_leader_with_unapplied_log_keeps_attributes_of_new_files() -> None:
     async def test(trio: MasterTrio) -> None:
         applies_late(trio, RaiseLevel(LEVEL))
         made = await trio.expect(StatReply, MakeDirectory(trio.call(), "/d", attributes=NewAttributes(mode=0o700)))
@@ -335,7 +335,7 @@ def test_a_leader_that_has_not_applied_its_log_yet_keeps_the_attributes_of_new_f
 
 
 def applies_late(trio: MasterTrio, command: Message) -> None:
-    """Let the leader apply a command of the log only when it is asked to have all."""
+    """Make the leader apply `command` only at its next read barrier."""
     log = trio.logs["m1"]
     prove = log.read_barrier
 
@@ -347,7 +347,7 @@ def applies_late(trio: MasterTrio, command: Message) -> None:
     log.read_barrier = read_barrier  # type: ignore[method-assign]
 
 
-def test_a_new_cluster_never_seems_to_be_in_the_midst_of_an_upgrade() -> None:
+def test_new_cluster_never_reports_an_unfinished_upgrade() -> None:
     async def test(trio: MasterTrio) -> None:
         assert (await trio.expect(GetClusterStatusReply, GetClusterStatus())).level == LEVEL
         await FoundingDuty(trio.leader.upgrade, trio.leader.state).run_once()
@@ -367,14 +367,14 @@ def test_a_call_that_needs_the_new_release_is_refused_until_the_upgrade_is_finis
         refused = await trio.refused(MakeDirectory(call, "/d"))
         assert isinstance(refused, Unsupported)
         assert "dfs admin finish-upgrade" in refused.message
-        assert trio.logs["m1"].proposals == 0, "an older master would have met it"
+        assert trio.logs["m1"].proposals == 0, "an older master could not apply it"
         await trio.ask(FinishUpgrade())
         await trio.expect(StatReply, MakeDirectory(call, "/d"))
 
     run(test)
 
 
-def test_a_master_without_memory_ends_and_catches_up_when_it_is_started_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_master_stops_when_out_of_memory_and_catches_up_after_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(trio: MasterTrio) -> None:
         state, call = trio.leader.state, trio.call()
         monkeypatch.setattr(state._parts.namespace, "locate", lambda *_, **__: bytes(1 << 62))

@@ -1,4 +1,4 @@
-"""Does balance even the fills of any cluster with no byte moved to and fro, and stop?"""
+"""Balancing equalizes utilization, terminates, and never moves data back and forth."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_flows_bring_all_fills_within_the_threshold(drawn: list[tuple[int, int]]
     assert all(server.stored >= 0 for server in result)
     finest = max((sum(s.stored for s in servers) // STEPS_MAX + 1) / (s.stored + s.free) for s in servers)
     assert spread_of(result) <= max(threshold, 2 * finest)
-    assert not {flow.source for flow in flows} & {flow.target for flow in flows}, "what was given is not taken away"
+    assert not {flow.source for flow in flows} & {flow.target for flow in flows}, "no server both sends and receives"
     assert plan_balance(result, max(threshold, 2 * finest)) == []
 
 
@@ -54,8 +54,8 @@ def test_larger_disks_get_more_bytes() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_chunks_of_any_size_are_moved_until_it_ends_and_never_back(seed: int) -> None:
-    """Chunks are not cut to the size of a flow: large ones must not go to and fro."""
+def test_moving_whole_chunks_converges_without_oscillation(seed: int) -> None:
+    """Chunks move whole and may exceed their flow, but large ones must not move back and forth."""
     rng = Random(seed)
     chunks = {number: (rng.randrange(4), rng.choice([1, 5, 64, 64, 64])) for number in range(200)}
     room, threshold = 6000, 0.02
@@ -80,15 +80,15 @@ def test_chunks_of_any_size_are_moved_until_it_ends_and_never_back(seed: int) ->
         if not done:
             break
     else:
-        raise AssertionError("it does not end")
+        raise AssertionError("balancing does not terminate")
     assert spread_of(fills()) <= threshold + 64 / room
     assert moved <= 1.2 * sum(size for _, size in chunks.values()) / 3 + 64
 
 
-def test_a_budget_is_no_larger_than_its_flow_and_never_turns_the_tables() -> None:
+def test_budget_is_bounded_by_its_flow_and_keeps_the_source_fuller() -> None:
     one, two = filled(1, 100, 0), filled(2, 0, 100)
     budget = MoveBudget([one, two], [Flow(one.server_id, two.server_id, 30)])
-    assert not budget.take(one.server_id, two.server_id, 60), "the other would be the fuller one"
+    assert not budget.take(one.server_id, two.server_id, 60), "the target would become fuller than the source"
     assert budget.take(one.server_id, two.server_id, 20)
     assert budget.take(one.server_id, two.server_id, 20), "the last chunk may exceed it"
     assert not budget.take(one.server_id, two.server_id, 1)

@@ -1,4 +1,4 @@
-"""Verdicts on reported replicas, the pages of a full report, and what is remembered of recent changes."""
+"""Classification of reported replicas, paging of full reports, and tracking of recent heartbeat changes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def allocated(time_ms: int) -> ReplicaReport:
         (replica(1, length=0, crc=0), ChunkView(10, 7, 3, (A, B), 1), False, Verdict.KEEP),
     ],
 )
-def test_the_verdict_on_a_replica(
+def test_replica_classification(
     reported: ReplicaReport, chunk: ChunkView | None, is_garbage: bool, verdict: Verdict
 ) -> None:
     assert judge(reported, A, chunk, is_garbage=is_garbage, born_ms=BORN_MS, horizon_ms=HORIZON_MS) is verdict
@@ -56,7 +56,7 @@ def test_only_stale_garbage_and_orphaned_replicas_are_deleted() -> None:
     assert {verdict for verdict in Verdict if verdict.is_delete} == deleted
 
 
-def test_what_a_file_has_is_kept_whatever_became_of_its_writer() -> None:
+def test_committed_chunk_is_kept_even_if_its_put_was_abandoned() -> None:
     chunk, common = ChunkView(10, 7, 3, (A, B), 1), {"born_ms": BORN_MS, "horizon_ms": HORIZON_MS}
     assert judge(replica(1), A, chunk, is_garbage=False, is_given_up=True, **common) is Verdict.KEEP
     assert judge(replica(1), A, None, is_garbage=True, is_given_up=True, **common) is Verdict.GARBAGE
@@ -111,7 +111,7 @@ def test_a_page_sent_again_changes_nothing() -> None:
         (ChunkReport(A, b"1", 5, 1, False, (ReplicaReport(ChunkHandle(b"short"), 1, 1),)), "16 bytes"),
     ],
 )
-def test_a_page_that_does_not_fit_is_refused(wrong: ChunkReport, words: str) -> None:
+def test_invalid_page_is_rejected(wrong: ChunkReport, words: str) -> None:
     intake = ReportIntake(5, 0.0)
     intake.accept(page(0, range(3)), 1.0)
     with pytest.raises(InvalidArgument, match=words):

@@ -1,4 +1,4 @@
-"""Does one wrong clock among masters and chunk servers change nothing, and does status tell of it?"""
+"""One wrong clock among masters and chunk servers has no effect, and the cluster status reports it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ DAY_MS = DAY_S * 1000
     ("others", "bounds"),
     [
         ([], (-math.inf, math.inf)),
-        ([5], (-math.inf, math.inf)),  # two clocks: nobody knows which is wrong
+        ([5], (-math.inf, math.inf)),  # with two clocks, neither can be outvoted
         ([5, 1], (1, 5)),
         ([1, 2, 9], (1, 9)),
         ([9, 1, 3, 2], (2, 3)),
@@ -50,12 +50,12 @@ def test_a_clock_is_outvoted_by_a_majority_only(others: list[float], bounds: tup
     assert bounds_of(others) == bounds
     for side, bound in zip((-1, 1), bounds, strict=True):
         if math.isfinite(bound):
-            against = sum(side * other >= side * bound for other in others)  # of a clock that is a little further
+            against = sum(side * other >= side * bound for other in others)  # votes against a clock just past the bound
             assert len(others) + 1 - against > (len(others) + 1) / 2
 
 
 def clock_among(*ahead_s: float, own_s: float = 0.0) -> tuple[FakeClock, ClusterClock, int]:
-    """Return a clock that is `own_s` ahead among others, and the true time."""
+    """Return the local clock (`own_s` ahead), a cluster clock that has sampled the others, and the true time."""
     own = FakeClock()
     true_ms = own.wall_ms()
     clock = ClusterClock(own)
@@ -66,21 +66,21 @@ def clock_among(*ahead_s: float, own_s: float = 0.0) -> tuple[FakeClock, Cluster
 
 
 @pytest.mark.parametrize("wrong_s", [-400 * DAY_S, -2 * DAY_S, 5 * 3600, 400 * DAY_S])
-def test_the_cluster_keeps_its_time_whoever_is_wrong(wrong_s: int) -> None:
+def test_cluster_time_survives_any_one_wrong_clock(wrong_s: int) -> None:
     for others, own_s in [((0, 0), wrong_s), ((wrong_s, 0), 0), ((wrong_s, 0, 0, 0), 0), ((0, 0, 0, 0), wrong_s)]:
         own, clock, true_ms = clock_among(*others, own_s=own_s)
         assert abs(clock.wall_ms() - true_ms) <= TOLERANCE_MS
         before_ms = clock.wall_ms()
         own.advance(7)
-        assert clock.wall_ms() == before_ms + 7_000, "it goes on between two words of the others"
+        assert clock.wall_ms() == before_ms + 7_000, "it keeps advancing between samples"
 
 
-def test_clocks_that_are_nearly_alike_leave_the_own_time_as_it_is() -> None:
+def test_small_skew_leaves_local_time_unchanged() -> None:
     own, clock, _ = clock_among(-2, 3, 1, own_s=-1)
     assert clock.wall_ms() == own.wall_ms()
 
 
-def test_a_clock_that_was_not_heard_for_long_has_no_say() -> None:
+def test_old_samples_expire() -> None:
     own, clock, _ = clock_among(0, 0, own_s=DAY_S)
     assert clock.wall_ms() != own.wall_ms()
     own.advance(MEMORY_S + 1)
@@ -88,7 +88,7 @@ def test_a_clock_that_was_not_heard_for_long_has_no_say() -> None:
     assert clock.wall_ms() == own.wall_ms()
 
 
-def test_the_clocks_of_many_servers_are_not_compared_at_each_word_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_clocks_are_not_compared_on_every_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     compare = Mock(wraps=bounds_of)
     monkeypatch.setattr(cluster_clock, "bounds_of", compare)
     own, clock, true_ms = clock_among(*[0.0] * 1000, own_s=DAY_S)
@@ -98,8 +98,8 @@ def test_the_clocks_of_many_servers_are_not_compared_at_each_word_of_one(monkeyp
     assert abs(clock.wall_ms() - true_ms - 2000) <= TOLERANCE_MS
 
 
-def test_a_suspended_master_knows_the_time_when_it_wakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its monotonic clock stood still, and its time of day is wrong; the clock that counts suspends tells."""
+def test_cluster_time_is_correct_after_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The monotonic clock stopped and the wall clock is wrong, but the boot clock counted the suspend."""
     own, slept_s = FakeClock(), 0.0
     monkeypatch.setattr(cluster_clock, "SYSTEM_CLOCK", own)
     monkeypatch.setattr(cluster_clock, "boot_s", lambda: own.monotonic() + slept_s)
@@ -115,7 +115,7 @@ def test_a_suspended_master_knows_the_time_when_it_wakes(monkeypatch: pytest.Mon
 
 
 async def beat(server: PretendServer, clock_ms: int) -> HeartbeatReply:
-    """Tell a time of day, as newer chunk servers do."""
+    """Send a heartbeat that includes the server's wall-clock time."""
     size, free = 2 * server.free, server.free
     disks = (DiskReport("/data", size, free, 0, "ok"),)
     message = Heartbeat(server.server_id, server.incarnation, size, free, 0, 0, disks, clock_ms=clock_ms)
@@ -123,7 +123,7 @@ async def beat(server: PretendServer, clock_ms: int) -> HeartbeatReply:
 
 
 async def started() -> tuple[MasterTrio, list[PretendServer]]:
-    """Return masters with three chunk servers, whose clocks are right; trash is kept for a day."""
+    """Return masters and three chunk servers with correct clocks. Trash is kept for a day."""
     trio = await MasterTrio(trash_keep_s=float(DAY_S)).start()
     servers = [PretendServer(trio, number) for number in range(1, 4)]
     for server in servers:
@@ -140,7 +140,7 @@ async def do_duties(trio: MasterTrio) -> None:
         view=service.view,
         reports=service.reports,
         leadership=service.leadership,
-        clock=trio.clock,  # the daemon hands its machine's clock in
+        clock=trio.clock,  # the daemon passes the local clock
     ):
         if isinstance(duty, (OptionsDuty, TrashDuty, GarbageDuty)):
             await duty.run_once()
@@ -164,7 +164,7 @@ def test_a_leader_whose_clock_is_days_ahead_expires_nothing_early() -> None:
 
 
 @pytest.mark.parametrize("wrong_s", [-2 * DAY_S, 2 * DAY_S])
-def test_tokens_of_a_leader_with_a_wrong_clock_are_good_by_a_right_one(wrong_s: int) -> None:
+def test_tokens_from_a_leader_with_a_wrong_clock_are_valid(wrong_s: int) -> None:
     async def test() -> None:
         trio, _ = await started()
         (handle,) = await trio.store("/f")
@@ -178,8 +178,8 @@ def test_tokens_of_a_leader_with_a_wrong_clock_are_good_by_a_right_one(wrong_s: 
     run(test())
 
 
-def test_a_master_that_has_just_started_takes_the_state_not_far_ahead_before_it_heard_others() -> None:
-    """The state's clock never goes back: what a wrong one expires in the first second is gone."""
+def test_new_master_does_not_jump_the_state_clock_before_sampling_others() -> None:
+    """The state clock never goes back, so anything that a wrong clock expires in the first second is lost."""
 
     async def test() -> None:
         trio, _ = await started()
@@ -191,12 +191,12 @@ def test_a_master_that_has_just_started_takes_the_state_not_far_ahead_before_it_
         assert trio.leader.state.clock_ms == state_ms
         trio.clock.advance(ALONE_AFTER_S + 1)
         await do_duties(trio)
-        assert trio.leader.state.clock_ms == trio.clock.wall_ms(), "alone, it has to believe its own"
+        assert trio.leader.state.clock_ms == trio.clock.wall_ms(), "without other samples, it trusts its own clock"
 
     run(test())
 
 
-def test_status_tells_whose_clock_is_wrong() -> None:
+def test_status_reports_clock_skew() -> None:
     async def test() -> None:
         trio, servers = await started()
         true_ms = trio.clock.wall_ms()
@@ -206,12 +206,12 @@ def test_status_tells_whose_clock_is_wrong() -> None:
         trio.clock.step_wall(DAY_S)
         master = await trio.expect(GetMasterStatusReply, GetMasterStatus())
         pong = await trio.expect(Pong, Ping())
-        assert master.master.clock_ms == pong.now_ms == true_ms + DAY_MS, "its own, as wrong as it is"
+        assert master.master.clock_ms == pong.now_ms == true_ms + DAY_MS, "the local time, even if it is wrong"
 
     run(test())
 
 
-def test_status_tells_which_level_the_program_of_each_server_understands() -> None:
+def test_status_reports_the_feature_level_of_each_server() -> None:
     async def test() -> None:
         trio, (_, newer, _) = await started()
         identity = newer.server_id, newer.name, newer.address, newer.rack

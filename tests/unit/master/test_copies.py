@@ -1,4 +1,4 @@
-"""Does every order to copy come to an end, whatever its server says or leaves unsaid?"""
+"""Copy orders, surplus replicas and slow server detection. Every order ends, whatever its server reports."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ def test_urgent_orders_are_sent_first_and_each_once() -> None:
     book.check_invariants()
 
 
-def test_a_server_that_has_an_order_hears_that_it_became_urgent_though_it_mentions_it() -> None:
+def test_escalated_order_is_resent_even_if_the_server_lists_it() -> None:
     book = CopyOrders()
     for number in (1, 2):
         book.add(plan(number), 0.0)
     book.take_due(TARGET)
     book.mention(TARGET, [handle(1), handle(2)], 1.0)
     book.hasten(next(order for order in book if order.plan.handle == handle(2)))
-    for beat in range(3):  # an answer may be lost: it is told until the copy has ended
+    for beat in range(3):  # a reply may be lost, so it is resent until the copy ends
         book.mention(TARGET, [handle(1), handle(2)], 2.0 + beat)
         (order,) = book.take_due(TARGET)
         assert (order.plan.handle, order.plan.is_urgent) == (handle(2), True)
@@ -63,7 +63,7 @@ def test_a_server_that_has_an_order_hears_that_it_became_urgent_though_it_mentio
     assert book.take_due(TARGET) == []
 
 
-def test_an_order_that_is_not_mentioned_is_sent_again_and_lost_in_the_end() -> None:
+def test_unacknowledged_order_is_resent_and_finally_dropped() -> None:
     book = CopyOrders()
     book.add(plan(), 0.0)
     assert len(book.take_due(TARGET)) == 1
@@ -83,7 +83,7 @@ def test_an_order_that_is_not_mentioned_is_sent_again_and_lost_in_the_end() -> N
     book.check_invariants()
 
 
-def test_a_done_order_forgets_earlier_failures() -> None:
+def test_completed_order_clears_failure_history() -> None:
     book = CopyOrders()
     book.add(plan(), 0.0)
     book.fail(TARGET, [CopyFailure(handle(1), "chunk_corrupt", "bad")], 5.0)
@@ -93,13 +93,13 @@ def test_a_done_order_forgets_earlier_failures() -> None:
     assert book.is_barred(handle(1), 5.0 + BACKOFF_BASE_S - 0.1)
     assert not book.is_barred(handle(1), 5.0 + BACKOFF_BASE_S)
     book.add(plan(target=OTHER), 8.0)
-    assert book.finish(TARGET, [handle(1)]) == [], "another server's word does not end it"
+    assert book.finish(TARGET, [handle(1)]) == [], "a report from another server does not complete it"
     assert [order.plan.target for order in book.finish(OTHER, [handle(1), handle(9)])] == [OTHER]
     assert book.setback(handle(1)) is None
     assert len(book) == 0
 
 
-def test_backing_off_doubles_up_to_its_limit() -> None:
+def test_backoff_doubles_up_to_its_limit() -> None:
     book = CopyOrders()
     pauses = []
     for _ in range(12):
@@ -112,7 +112,7 @@ def test_backing_off_doubles_up_to_its_limit() -> None:
     assert pauses[-1] == BACKOFF_MAX_S
 
 
-def test_an_order_that_gave_way_to_an_urgent_one_did_not_fail() -> None:
+def test_preempted_order_is_not_a_failure() -> None:
     book = CopyOrders()
     book.add(plan(), 0.0)
     assert book.fail(TARGET, [CopyFailure(handle(1), COPY_GAVE_WAY, "gave way")], 0.0) == []
@@ -120,15 +120,15 @@ def test_an_order_that_gave_way_to_an_urgent_one_did_not_fail() -> None:
     assert book.setback(handle(1)) is None
 
 
-def test_a_source_that_has_too_much_to_do_is_a_failure() -> None:
-    """Taken for an order that gave way it would be ordered again at once, for ever, and counted nowhere."""
+def test_overloaded_source_is_a_failure() -> None:
+    """If it counted as preempted, the copy would be reordered immediately and forever, without being counted."""
     book = CopyOrders()
     book.add(plan(1), 0.0)
     assert len(book.fail(TARGET, [CopyFailure(handle(1), "overloaded", "busy; try again later")], 0.0)) == 1
     assert book.is_barred(handle(1), 1.0)
 
 
-def test_orders_end_with_their_server_and_with_their_sense() -> None:
+def test_orders_can_be_dropped_singly_or_by_target() -> None:
     book = CopyOrders()
     book.add(plan(1), 0.0)
     book.add(plan(2), 0.0)
@@ -141,7 +141,7 @@ def test_orders_end_with_their_server_and_with_their_sense() -> None:
     book.check_invariants()
 
 
-def test_an_order_that_became_urgent_is_told_again() -> None:
+def test_escalated_order_is_resent() -> None:
     book = CopyOrders()
     book.add(plan(), 0.0)
     (order,) = book.take_due(TARGET)
@@ -161,7 +161,7 @@ def test_remembered_failures_are_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
 # --- progress -------------------------------------------------------------------------------------
 
 
-def test_the_rate_is_of_the_last_seconds_and_the_rest_follows_from_it() -> None:
+def test_rate_and_eta_use_the_recent_window() -> None:
     meter = CopyMeter()
     assert (meter.rate(0.0), meter.eta_s(5, 0.0), meter.eta_s(0, 0.0)) == (0.0, UNKNOWN_S, 0.0)
     for second in range(10):
@@ -191,7 +191,7 @@ def test_an_unlisted_replica_is_due_at_its_time_only() -> None:
     assert not book.is_due(TARGET, handle(2), 9.0)
 
 
-def test_those_that_are_due_are_the_oldest_and_a_second_look_does_not_make_one_older() -> None:
+def test_due_replicas_are_the_oldest_and_readding_resets_the_time() -> None:
     book = SurplusReplicas()
     for number in range(1, 6):
         book.add(TARGET, handle(number), float(number))
@@ -201,11 +201,11 @@ def test_those_that_are_due_are_the_oldest_and_a_second_look_does_not_make_one_o
         [(TARGET, handle(1), 1.0), (TARGET, handle(3), 3.0), (OTHER, handle(7), 3.0)]
     )
     for server_id, due, _ in book.due(100.0):
-        book.drop(server_id, due)  # a look is at a snapshot
+        book.drop(server_id, due)  # modification during iteration is allowed
     assert len(book) == 0
 
 
-# --- paces ----------------------------------------------------------------------------------------
+# --- slow servers -------------------------------------------------------------------------------------
 
 
 def paces(*waits_ms: int, beats: int = 30) -> dict[ServerId, Pace]:
@@ -219,19 +219,19 @@ def paces(*waits_ms: int, beats: int = 30) -> dict[ServerId, Pace]:
 def test_a_server_is_slow_by_comparison_with_the_others_only() -> None:
     assert slow_ones(paces(10, 12, 900, 11), ()) == {OTHER}
     assert slow_ones(paces(900, 800, 900, 1000), ()) == frozenset(), "all are alike"
-    assert slow_ones(paces(1, 1, 90, 1), ()) == frozenset(), "quick enough for anybody"
-    assert slow_ones(paces(1, 5000), ()) == frozenset(), "two cannot tell which of them is slow"
-    assert len(slow_ones(paces(1, 1, 1, 1, 9000, 9000, 9000), ())) == 2, "the others have to carry the rest"
+    assert slow_ones(paces(1, 1, 90, 1), ()) == frozenset(), "below the latency floor"
+    assert slow_ones(paces(1, 5000), ()) == frozenset(), "two servers are too few to compare"
+    assert len(slow_ones(paces(1, 1, 1, 1, 9000, 9000, 9000), ())) == 2, "the others must absorb the load"
 
 
-def test_a_slow_server_must_come_close_to_the_others_to_be_trusted() -> None:
+def test_slow_server_recovers_only_near_the_median() -> None:
     halfway = paces(100, 100, 350, 100)
     assert slow_ones(halfway, ()) == frozenset()
     assert slow_ones(halfway, {OTHER}) == {OTHER}
     assert slow_ones(paces(100, 100, 150, 100), {OTHER}) == frozenset()
 
 
-def test_late_heartbeats_are_slowness_but_an_absence_is_none() -> None:
+def test_late_heartbeats_count_as_slowness_but_an_outage_does_not() -> None:
     found = paces(1, 1, 1, 1)
     now_s = dict.fromkeys(found, 29.0)
     for _ in range(20):

@@ -1,4 +1,4 @@
-"""When does a master stop serving?"""
+"""The conditions under which a master stops serving."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WAIT_S = 20.0
 
 
 class Moving:
-    """Addresses of which one leads elsewhere at the third look."""
+    """Fake addresses that change at the third check."""
 
     def __init__(self) -> None:
         self.looks = 0
@@ -33,7 +33,7 @@ async def wait_for_end(late: Moving, *, is_told: bool) -> None:
 
 
 @pytest.mark.parametrize(("is_told", "looks"), [(False, 3), (True, 0)])
-def test_a_master_serves_until_it_is_told_to_stop_or_has_to_listen_elsewhere(
+def test_master_serves_until_stopped_or_its_address_changes(
     monkeypatch: pytest.MonkeyPatch, is_told: bool, looks: int
 ) -> None:
     monkeypatch.setattr(daemon, "MOVED_EVERY_S", 0.001)

@@ -1,4 +1,4 @@
-"""Does a leader drain, excuse, forget, fill and spare chunk servers as administrators and their pace ask for?"""
+"""Draining, maintenance, removal and balancing of chunk servers, and avoidance of slow ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.in_process.masters import MIB, PretendServer
 # --- draining, maintenance, removal -----------------------------------------------------------------
 
 
-def test_a_drained_server_is_not_safe_to_power_off_while_others_that_have_its_chunks_are_dead() -> None:
+def test_server_is_not_drained_while_other_holders_of_its_chunks_are_dead() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handles = await scene.store("/f", 20)
@@ -48,7 +48,7 @@ def test_a_drained_server_is_not_safe_to_power_off_while_others_that_have_its_ch
 
 
 @pytest.mark.parametrize("is_ready", [True, False])
-def test_a_server_that_goes_is_called_drained_only_if_nothing_needs_it(is_ready: bool) -> None:
+def test_dead_server_is_drained_only_if_no_chunk_needs_it(is_ready: bool) -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handles = await scene.store("/f", 20)
@@ -65,7 +65,7 @@ def test_a_server_that_goes_is_called_drained_only_if_nothing_needs_it(is_ready:
     run(test())
 
 
-def test_a_drained_server_can_be_taken_away_and_forgotten() -> None:
+def test_drained_server_can_be_stopped_and_removed() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handles = await scene.store("/f", 20)
@@ -93,7 +93,7 @@ def test_a_drained_server_can_be_taken_away_and_forgotten() -> None:
     run(test())
 
 
-def test_a_new_leader_calls_no_server_safe_to_power_off_before_it_knows_who_runs() -> None:
+def test_new_leader_reports_no_server_drained_before_liveness_is_known() -> None:
     async def test() -> None:
         scene = await Scene.begin(3, replication=2, dead_after_s=10.0, repair_after_s=1000.0)
         await scene.store("/f", 20)
@@ -112,7 +112,7 @@ def test_a_new_leader_calls_no_server_safe_to_power_off_before_it_knows_who_runs
 
 
 @pytest.mark.parametrize("is_led_anew", [False, True])
-def test_no_server_is_safe_to_power_off_before_one_that_began_anew_has_told_what_it_holds(is_led_anew: bool) -> None:
+def test_no_server_is_drained_until_a_restarted_server_has_reported(is_led_anew: bool) -> None:
     async def test() -> None:
         scene = await Scene.begin(3, replication=2)
         handles = await scene.store("/f", 20)
@@ -143,14 +143,14 @@ def test_no_server_is_safe_to_power_off_before_one_that_began_anew_has_told_what
         BalanceServers("start"),
     ],
 )
-def test_what_is_asked_right_after_a_change_of_leader_waits_until_the_servers_were_heard(message: Message) -> None:
+def test_admin_requests_to_a_new_leader_wait_for_heartbeats(message: Message) -> None:
     async def test() -> None:
         scene = await Scene.begin(5)
         await scene.store("/f", 5)
         scene.trio.group.elect("m2")
         early = await scene.trio.refused(message)
         assert isinstance(early, Overloaded)
-        assert early.retry is Retry.SAME, "clients ask again by themselves"
+        assert early.retry is Retry.SAME, "clients retry automatically"
         await scene.pass_time(2)
         await scene.trio.ask(message)
 
@@ -177,8 +177,8 @@ def test_draining_is_refused_when_too_few_servers_or_too_little_room_would_be_le
         scene = await Scene.begin(3)
         await scene.store("/f", 3)
         error = await scene.trio.refused(DecommissionServer("c1"))
-        assert isinstance(error, Conflict), "nothing that waiting would change"
-        assert "2 are left" in error.message
+        assert isinstance(error, Conflict), "retrying would not help"
+        assert "only 2 of the other servers" in error.message
         assert "3 replicas" in error.message
         narrow = await Scene.begin(4)
         await narrow.store("/f", 20)
@@ -210,8 +210,8 @@ def test_maintenance_suppresses_repair_until_it_ends_by_itself() -> None:
     run(test())
 
 
-def test_a_server_in_maintenance_gets_no_copies_while_it_still_runs() -> None:
-    """Once it is silent they would count for the goal, and nobody could read them."""
+def test_server_in_maintenance_gets_no_copies_while_still_running() -> None:
+    """Once it goes offline, the copies would count toward the goal but be unreadable."""
 
     async def test() -> None:
         scene = await Scene.begin(5)
@@ -225,14 +225,14 @@ def test_a_server_in_maintenance_gets_no_copies_while_it_still_runs() -> None:
         assert any("c1" in holders for holders in held.values())
         for handle in handles:
             assert len(scene.alive_holders(handle)) == 3
-        assert isinstance(await scene.trio.refused(DecommissionServer("c4")), Conflict), "two are left that can take"
+        assert isinstance(await scene.trio.refused(DecommissionServer("c4")), Conflict), "only two can accept chunks"
         await scene.trio.expect(SetMaintenanceReply, SetMaintenance("c5", 0.0))
         await scene.trio.expect(DecommissionServerReply, DecommissionServer("c4"))
 
     run(test())
 
 
-def test_a_server_that_runs_or_has_only_replicas_is_not_removed() -> None:
+def test_server_that_is_running_or_has_last_replicas_is_not_removed() -> None:
     async def test() -> None:
         scene = await Scene.begin(3)
         await scene.store("/one", 4, replication=1)
@@ -241,7 +241,7 @@ def test_a_server_that_runs_or_has_only_replicas_is_not_removed() -> None:
         held = len(scene.servers[holder].replicas)
         error = await scene.trio.refused(RemoveServer(holder))
         assert isinstance(error, Conflict)
-        assert "was heard 0 s ago" in error.message, "who has just stopped it would not believe that it runs"
+        assert "sent a heartbeat 0 s ago" in error.message, "the message explains why a just stopped server is not dead"
         scene.away = {holder}
         await scene.pass_time(5)
         error = await scene.trio.refused(RemoveServer(holder))
@@ -256,8 +256,8 @@ def test_a_server_that_runs_or_has_only_replicas_is_not_removed() -> None:
     run(test())
 
 
-def test_a_new_leader_lets_the_removal_of_a_dead_server_wait_until_it_knows() -> None:
-    """It has heard nobody yet: to say that the server runs would be a guess, and a caller would give up for good."""
+def test_new_leader_defers_removal_until_liveness_is_known() -> None:
+    """Without heartbeats, "the server is running" would be a guess, and the client would not retry."""
 
     async def test() -> None:
         scene = await Scene.begin(3)
@@ -273,7 +273,7 @@ def test_a_new_leader_lets_the_removal_of_a_dead_server_wait_until_it_knows() ->
     run(test())
 
 
-def test_a_wiped_server_under_its_old_name_is_filled_and_its_old_identity_forgotten() -> None:
+def test_wiped_server_is_refilled_and_its_old_id_removed() -> None:
     async def test() -> None:
         scene = await Scene.begin(3)
         handles = await scene.store("/f", 6)
@@ -313,12 +313,12 @@ def test_a_new_server_is_filled_until_the_spread_is_within_the_threshold() -> No
         assert healing.balance.spread <= 0.1
         assert servers["c4"].stored_size >= 30 * MIB
         assert all(len(scene.holders(handle)) == 3 for handle in handles)
-        assert sum(len(server.fetched) for server in scene.servers.values()) < 60, "nothing went to and fro"
+        assert sum(len(server.fetched) for server in scene.servers.values()) < 60, "no chunk moved back and forth"
 
     run(test())
 
 
-def test_balance_runs_when_asked_and_stops_when_told() -> None:
+def test_balance_can_be_started_and_stopped() -> None:
     async def test() -> None:
         scene = await Scene.begin(3)
         for server in scene.servers.values():
@@ -389,7 +389,7 @@ def test_a_slow_server_gets_no_new_chunks_and_is_read_last() -> None:
 
 
 @pytest.mark.parametrize("state", ["full", "failed"])
-def test_disks_that_take_nothing_get_no_copies(state: str) -> None:
+def test_full_or_failed_disks_get_no_copies(state: str) -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handles = await scene.store("/f", 6)
@@ -403,7 +403,7 @@ def test_disks_that_take_nothing_get_no_copies(state: str) -> None:
         healing, _ = await scene.status()
         assert scene.fetched() == 0
         assert healing.blocked_count > 0
-        assert "takes nothing" in healing.blocked_reason
+        assert "accepts no chunks" in healing.blocked_reason
         error = await scene.trio.refused(Allocate(1))
         assert isinstance(error, NotEnoughServers)
         assert "free space" in error.message
@@ -411,7 +411,7 @@ def test_disks_that_take_nothing_get_no_copies(state: str) -> None:
     run(test())
 
 
-def test_ids_of_servers_can_be_named_where_names_are_not_unique() -> None:
+def test_servers_with_duplicate_names_can_be_addressed_by_id() -> None:
     async def test() -> None:
         scene = await Scene.begin(3)
         other = PretendServer(scene.trio, 7)
@@ -419,7 +419,7 @@ def test_ids_of_servers_can_be_named_where_names_are_not_unique() -> None:
         await other.join()
         error = await scene.trio.refused(SetMaintenance("c1", 5.0))
         assert isinstance(error, InvalidArgument)
-        assert "name one by its id" in error.message
+        assert "specify one by its ID" in error.message
         reply = await scene.trio.expect(SetMaintenanceReply, SetMaintenance(ServerId(bytes([7]) * 16).hex(), 5.0))
         assert reply.name == "c1"
 

@@ -1,4 +1,4 @@
-"""The leader's duties: one turn of each, and the loop that runs them."""
+"""The leader's background tasks: one run of each, and the loop that runs them."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def liveness(trio: MasterTrio) -> LivenessDuty:
     return LivenessDuty(trio.config, trio.leader.state, trio.leader.view, trio.clock)
 
 
-def test_silence_and_return_of_a_server_are_told_with_what_they_mean(caplog: pytest.LogCaptureFixture) -> None:
+def test_server_outage_and_return_are_logged_with_their_impact(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def test() -> None:
@@ -71,7 +71,7 @@ def test_silence_and_return_of_a_server_are_told_with_what_they_mean(caplog: pyt
     assert events(caplog) == ["server_late", "server_dead", "server_back"]
 
 
-def test_a_master_that_stood_still_does_not_bury_its_servers(caplog: pytest.LogCaptureFixture) -> None:
+def test_paused_master_does_not_declare_servers_dead(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def test() -> None:
@@ -85,7 +85,7 @@ def test_a_master_that_stood_still_does_not_bury_its_servers(caplog: pytest.LogC
     assert events(caplog) == ["master_stood_still"]
 
 
-def test_a_long_time_as_follower_is_no_standing_still(caplog: pytest.LogCaptureFixture) -> None:
+def test_time_as_follower_is_not_a_pause(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def test() -> None:
@@ -115,7 +115,7 @@ def test_the_options_follow_the_configuration_of_the_leader() -> None:
     run(test())
 
 
-def test_trash_is_released_when_its_time_has_come() -> None:
+def test_trash_is_released_when_it_expires() -> None:
     async def test() -> None:
         trio, _ = await started(3)
         await trio.store("/f")
@@ -134,7 +134,7 @@ def test_trash_is_released_when_its_time_has_come() -> None:
     run(test())
 
 
-def test_a_large_released_tree_is_worked_off_without_other_commands() -> None:
+def test_large_released_tree_is_freed_without_other_commands() -> None:
     async def test() -> None:
         trio, _ = await started(3)
         for number in range(3):
@@ -166,7 +166,7 @@ def test_idle_sessions_are_dropped() -> None:
     run(test())
 
 
-def test_silent_clients_lose_their_locks_by_the_time_that_masters_served() -> None:
+def test_locks_expire_only_by_time_in_which_the_masters_were_serving() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
@@ -176,7 +176,7 @@ def test_silent_clients_lose_their_locks_by_the_time_that_masters_served() -> No
         await duty.run_once()
         trio.clock.advance(86_400)
         await duty.run_once()
-        assert state.lock_holder_count == 1, "nobody could renew a lock while the masters stood still"
+        assert state.lock_holder_count == 1, "clients could not renew locks while the masters were paused"
         for _ in range(5):
             trio.clock.advance(10)
             await duty.run_once()
@@ -185,7 +185,7 @@ def test_silent_clients_lose_their_locks_by_the_time_that_masters_served() -> No
     run(test())
 
 
-def test_all_finished_reports_are_compared_in_one_turn() -> None:
+def test_all_completed_reports_are_compared_in_one_run() -> None:
     async def test() -> None:
         trio, _ = await started(3)
         await ReportsDuty(trio.leader.reports).run_once()
@@ -195,7 +195,7 @@ def test_all_finished_reports_are_compared_in_one_turn() -> None:
 
 
 class _Turns:
-    """A duty that fails in every way before it succeeds."""
+    """A task that raises an expected and then an unexpected error before it succeeds."""
 
     name = "turns"
     interval_s = 0.0
@@ -207,13 +207,13 @@ class _Turns:
     async def run_once(self) -> None:
         self.taken += 1
         if self.taken == 1:
-            raise NoQuorum("nobody leads")
+            raise NoQuorum("no leader")
         if self.taken == 2:
             raise ValueError("a bug")
         self.done.set()
 
 
-def test_a_failing_turn_does_not_end_a_duty(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_run_does_not_terminate_a_task(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def test() -> None:
@@ -228,7 +228,7 @@ def test_a_failing_turn_does_not_end_a_duty(caplog: pytest.LogCaptureFixture) ->
     assert events(caplog) == ["duty_interrupted", "duty_crashed"]
 
 
-def test_a_follower_takes_no_turns() -> None:
+def test_follower_does_not_run_tasks() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         duty = _Turns()
@@ -244,7 +244,7 @@ def test_a_follower_takes_no_turns() -> None:
     run(test())
 
 
-def test_every_duty_has_a_name_and_an_interval() -> None:
+def test_every_task_has_a_name_and_an_interval() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         service = trio.leader

@@ -1,4 +1,4 @@
-"""Does a survey tell every file once, in order, page by page, whatever changes between two pages?"""
+"""A survey returns every file once and in order, even if the namespace changes between pages."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from dfs.net.messages import (
 )
 from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
 
-Shape = dict[str, "int | Shape"]  # a name: the number of a file's extents, or what is in a directory
+Shape = dict[str, "int | Shape"]  # name -> a file's extent count, or a directory's contents
 
 
 def file_of(count: int) -> File:
@@ -43,7 +43,7 @@ def tree_of(shape: Shape) -> Directory:
 
 
 def naive_walk(node: Node, path: str = "") -> Iterator[tuple[str, Node]]:
-    """Yield all below a node: the judge."""
+    """Yield everything below a node. This is the reference model."""
     if isinstance(node, Directory):
         for name, child in sorted(node.entries.items()):
             below = f"{path}/{name}" if path else name
@@ -69,7 +69,7 @@ SHAPES: st.SearchStrategy[Shape] = st.recursive(
 
 @settings(max_examples=60, deadline=None)
 @given(SHAPES, st.integers(1, 12))
-def test_pages_of_any_size_tell_what_a_plain_walk_tells(shape: Shape, limit: int) -> None:
+def test_pages_of_any_size_match_a_plain_walk(shape: Shape, limit: int) -> None:
     root = tree_of(shape)
     told: dict[str, list[Extent]] = {}
     order: list[str] = []
@@ -93,9 +93,7 @@ def test_pages_of_any_size_tell_what_a_plain_walk_tells(shape: Shape, limit: int
 
 @settings(max_examples=40, deadline=None)
 @given(SHAPES, SHAPES, st.integers(1, 6))
-def test_a_walk_goes_on_in_a_tree_that_changed_under_it_and_comes_to_its_end(
-    before: Shape, after: Shape, limit: int
-) -> None:
+def test_walk_continues_and_terminates_in_a_modified_tree(before: Shape, after: Shape, limit: int) -> None:
     first = walk_page(tree_of(before), "", 0, limit)
     seen = [found.path for found in first.files]
     other = tree_of(after)
@@ -106,7 +104,7 @@ def test_a_walk_goes_on_in_a_tree_that_changed_under_it_and_comes_to_its_end(
         rounds += 1
         assert rounds < 500
     order = [path.split("/") for path in dict.fromkeys(seen)]
-    assert order == sorted(order), "never backwards, so nothing is told for ever"
+    assert order == sorted(order), "the walk never goes backwards, so it terminates"
     if first.has_more:
         place = first.after.split("/")
         missed = [
@@ -114,10 +112,10 @@ def test_a_walk_goes_on_in_a_tree_that_changed_under_it_and_comes_to_its_end(
             for path, node in naive_walk(other)
             if isinstance(node, File) and path.split("/") > place and path not in seen
         ]
-        assert not missed, "what stands behind the place is told"
+        assert not missed, "everything after the cursor is returned"
 
 
-def test_a_survey_of_a_file_tells_it_alone_also_in_parts() -> None:
+def test_survey_of_one_file_is_paged_by_extents() -> None:
     parts = list(pages(file_of(5), 3))
     assert [(found.path, found.first_extent, len(found.extents)) for page in parts for found in page.files] == [
         ("", 0, 2),
@@ -143,10 +141,10 @@ def test_long_names_end_a_page_before_its_frame_is_full() -> None:
         assert sum(len(item.path) for item in page.files) < PATHS_SIZE_MAX + 5000
 
 
-# --- at the master's port -------------------------------------------------------------------------
+# --- through the master service -----------------------------------------------------------------------
 
 
-def test_the_leader_tells_files_with_chunks_goals_and_who_holds_them() -> None:
+def test_survey_returns_files_with_chunks_goals_and_replicas() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         for number in range(1, 5):
@@ -178,7 +176,7 @@ def test_the_leader_tells_files_with_chunks_goals_and_who_holds_them() -> None:
     asyncio.run(test())
 
 
-def test_a_page_behind_a_deleted_place_begins_with_what_comes_next() -> None:
+def test_page_after_a_deleted_cursor_starts_at_the_next_entry() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         for number in range(1, 4):
@@ -197,7 +195,7 @@ def test_a_page_behind_a_deleted_place_begins_with_what_comes_next() -> None:
     asyncio.run(test())
 
 
-def test_a_report_tells_the_clusters_times_and_what_servers_that_were_heard_work_on() -> None:
+def test_report_has_healing_settings_and_server_workloads() -> None:
     async def test() -> None:
         trio = await MasterTrio(repair_after_s=77.0).start()
         server = PretendServer(trio, 1)

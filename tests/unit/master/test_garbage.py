@@ -1,4 +1,4 @@
-"""Order books of chunk servers, and the plan that fills them from the garbage of the state."""
+"""Per-server delete queues, and the planner that fills them from the state's garbage."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_an_order_that_the_state_no_longer_wants_is_dropped() -> None:
     assert len(book) == 0
 
 
-def test_an_order_that_may_be_wanted_again_waits_and_is_not_forgotten() -> None:
+def test_undecided_order_is_postponed_not_dropped() -> None:
     book = DeleteOrders()
     book.add(replica(1), 0.0)
     assert book.take_due(0.0, 10, always) == (handle(1),)
@@ -69,7 +69,7 @@ def test_an_order_can_be_brought_forward_but_never_back() -> None:
     assert book.take_due(1.0, 10, always) == (), "adding it again does not undo the pause"
 
 
-def test_a_full_book_takes_no_more() -> None:
+def test_full_queue_accepts_no_more_orders() -> None:
     book = DeleteOrders()
     for number in range(ORDERS_WAITING_MAX + 5):
         book.add(replica(number), 0.0)
@@ -91,7 +91,7 @@ def test_only_garbage_past_its_grace_is_planned_and_only_for_live_known_servers(
     assert plan_garbage(items, {}, {A, B}, collect_until_ms=30, start_at=0).orders == {}
 
 
-def test_a_plan_leaves_what_a_book_has_no_room_for() -> None:
+def test_plan_skips_orders_that_do_not_fit_the_queue() -> None:
     book = DeleteOrders()
     for number in range(ORDERS_WAITING_MAX - 1):
         book.add(replica(number + 100), 0.0)
@@ -99,7 +99,7 @@ def test_a_plan_leaves_what_a_book_has_no_room_for() -> None:
     assert plan.orders == {A: [handle(1)]}
 
 
-def test_garbage_of_a_server_that_is_gone_does_not_keep_the_rest_waiting() -> None:
+def test_garbage_on_a_dead_server_does_not_block_other_garbage() -> None:
     items = [chunk(number, 0, B) for number in range(SCAN_MAX)] + [chunk(SCAN_MAX, 0, A)]
     books = {A: DeleteOrders()}
     first = plan_garbage(items, books, {A}, collect_until_ms=30, start_at=0)
@@ -107,7 +107,7 @@ def test_garbage_of_a_server_that_is_gone_does_not_keep_the_rest_waiting() -> No
     assert first.resume_at == SCAN_MAX
     second = plan_garbage(items[SCAN_MAX:], books, {A}, collect_until_ms=30, start_at=first.resume_at)
     assert second.orders == {A: [handle(SCAN_MAX)]}
-    assert second.resume_at == 0, "the next turn begins with the oldest again"
+    assert second.resume_at == 0, "the next run starts from the oldest entry again"
     beyond = plan_garbage([], books, {A}, collect_until_ms=30, start_at=10 * SCAN_MAX)
     assert (beyond.orders, beyond.resume_at) == ({}, 0)
 

@@ -1,4 +1,4 @@
-"""Does a leader heal its cluster by what heartbeats say: copy, trim, drain, balance, and stop when all is well?"""
+"""The leader heals the cluster from heartbeats: it copies, trims and spreads replicas, and stops when done."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.in_process.masters import MIB, PretendServer
 # --- repair ---------------------------------------------------------------------------------------
 
 
-def test_a_dead_server_is_repaired_after_its_time_and_not_before() -> None:
+def test_dead_server_is_repaired_only_after_the_delay() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handles = await scene.store("/f", 20)
@@ -52,10 +52,10 @@ def test_a_dead_server_is_repaired_after_its_time_and_not_before() -> None:
     "how",
     [
         "its disk failed",
-        "it began anew without the disk",
-        "another leader came since",
-        "another leader came, and heard nobody else yet",
-        "the others begin anew",
+        "it restarted without the disk",
+        "new leader",
+        "new leader, no other heartbeats yet",
+        "the others restarted",
     ],
 )
 def test_a_replica_that_was_lost_before_its_file_was_committed_is_replaced(how: str) -> None:
@@ -69,16 +69,16 @@ def test_a_replica_that_was_lost_before_its_file_was_committed_is_replaced(how: 
         await scene.pass_time(3)
         loser = writers[0]
         del loser.replicas[handle]
-        if how == "it began anew without the disk":
+        if how == "it restarted without the disk":
             loser.incarnation = b"another"
         else:
             await loser.beat(removed=[handle])
-        if how.startswith("another leader came"):
+        if how.startswith("new leader"):
             scene.trio.group.elect("m2")
-        if how.endswith("nobody else yet"):
+        if how.endswith("no other heartbeats yet"):
             scene.away = {server.name for server in writers[1:]}
         await scene.pass_time(10)
-        for server in writers[1:] if how == "the others begin anew" else ():
+        for server in writers[1:] if how == "the others restarted" else ():
             server.incarnation = b"another"
             await server.register()
         file = CommitFile(scene.trio.call(), "/f", (NewChunk(handle, MIB, 7, chain),), (NewExtent(0, 0, MIB),), 3)
@@ -91,14 +91,14 @@ def test_a_replica_that_was_lost_before_its_file_was_committed_is_replaced(how: 
     run(test())
 
 
-def test_chunks_that_are_stored_and_committed_all_the_time_put_no_server_in_doubt() -> None:
+def test_continuous_commits_keep_all_servers_confirmed() -> None:
     async def test() -> None:
         scene = await Scene.begin(3)
         for number in range(30):
             place = await scene.trio.expect(AllocateReply, Allocate(1))
             handle, chain = place.chunks[0].handle, tuple(place.servers[at].server_id for at in place.chunks[0].chain)
             first, *others = scene.servers.values()
-            await first.beat(added=[first.put(handle, MIB, 7)])  # the others tell of it when a file has it
+            await first.beat(added=[first.put(handle, MIB, 7)])  # the others report it after the commit
             chunk, extent = NewChunk(handle, MIB, 7, chain), NewExtent(0, 0, MIB)
             await scene.trio.ask(CommitFile(scene.trio.call(), f"/{number}", (chunk,), (extent,), 3))
             for server in others:
@@ -110,7 +110,7 @@ def test_chunks_that_are_stored_and_committed_all_the_time_put_no_server_in_doub
     run(test())
 
 
-def test_a_lost_replica_is_noticed_however_many_puts_are_committed_and_given_up() -> None:
+def test_lost_replica_is_detected_during_continuous_puts() -> None:
     async def test() -> None:
         scene = await Scene.begin(3)
         (lost,) = await scene.store("/f")
@@ -127,16 +127,16 @@ def test_a_lost_replica_is_noticed_however_many_puts_are_committed_and_given_up(
             chunk, extent = NewChunk(handle, MIB, 7, chain), NewExtent(0, 0, MIB)
             await scene.trio.ask(CommitFile(scene.trio.call(), f"/{number}", (chunk,), (extent,), 3))
             for _ in range(3):
-                await reports.settle_unclaimed()  # as at the end of each put that is given up
+                await reports.settle_unclaimed()  # as after each abandoned put
             scene.trio.clock.advance(1)
-            for server in (loser, others[1]):  # these tell only now that they have it
+            for server in (loser, others[1]):  # these report it late
                 await server.beat(added=[server.put(handle, MIB, 7)])
         assert loser.name not in scene.holders(lost)
 
     run(test())
 
 
-def test_a_chunk_with_one_live_replica_is_copied_at_once_and_urgently() -> None:
+def test_chunk_with_one_live_replica_is_copied_immediately() -> None:
     async def test() -> None:
         scene = await Scene.begin(5)
         handles = await scene.store("/f", 10)
@@ -159,12 +159,12 @@ def test_status_counts_the_chunks_that_one_more_failure_would_lose() -> None:
         await scene.store("/one", 2, replication=1)
         scene.away = {"c2", "c3"}
         await scene.pass_time(5)
-        assert scene.trio.leader.cluster_view().space.single == 7, "of the others one copy was asked for"
+        assert scene.trio.leader.cluster_view().space.single == 7, "the other chunks have a goal of 1"
 
     run(test())
 
 
-def test_no_end_of_the_repair_is_told_while_chunks_have_no_live_replica() -> None:
+def test_no_repair_eta_while_chunks_have_no_live_replica() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         await scene.store("/f", 7, replication=1)
@@ -177,7 +177,7 @@ def test_no_end_of_the_repair_is_told_while_chunks_have_no_live_replica() -> Non
     run(test())
 
 
-def test_no_end_of_the_repair_is_told_while_no_server_can_take_a_copy() -> None:
+def test_no_repair_eta_while_no_server_can_accept_a_copy() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         await scene.store("/f", 20)
@@ -193,7 +193,7 @@ def test_no_end_of_the_repair_is_told_while_no_server_can_take_a_copy() -> None:
     run(test())
 
 
-def test_a_returning_server_ends_the_waiting_and_its_surplus_is_trimmed_after_the_grace() -> None:
+def test_surplus_from_a_returning_server_is_deleted_after_the_grace_period() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handles = await scene.store("/f", 12)
@@ -203,9 +203,9 @@ def test_a_returning_server_ends_the_waiting_and_its_surplus_is_trimmed_after_th
         assert all(len(scene.alive_holders(handle)) == 3 for handle in handles)
         scene.away = set()
         await scene.pass_time(4)
-        assert all(len(scene.holders(handle)) == 3 for handle in handles), "surplus is unlisted at once"
+        assert all(len(scene.holders(handle)) == 3 for handle in handles), "surplus is unlisted immediately"
         kept = sum(len(server.replicas) for server in scene.servers.values())
-        assert kept > 36, "readers may be on their way to what was unlisted"
+        assert kept > 36, "clients may still be reading unlisted replicas"
         await scene.pass_time(20)
         assert sum(len(server.replicas) for server in scene.servers.values()) == 36
         for handle in handles:
@@ -215,7 +215,7 @@ def test_a_returning_server_ends_the_waiting_and_its_surplus_is_trimmed_after_th
 
 
 async def unlisted(scene: Scene) -> tuple[ChunkHandle, PretendServer]:
-    """Store a chunk with a replica too many; return it, and the server whose replica was unlisted."""
+    """Store a chunk with one surplus replica; return its handle and the server whose replica was unlisted."""
     (handle,) = await scene.store("/f")
     spare = next(server for name, server in scene.servers.items() if name not in scene.holders(handle))
     await spare.beat(added=[spare.put(handle, MIB, 7)])
@@ -237,62 +237,62 @@ def test_an_unlisted_replica_is_listed_again_when_its_chunk_needs_it() -> None:
     run(test())
 
 
-def test_a_replica_whose_order_to_go_is_on_its_way_is_not_listed_again_but_copied() -> None:
+def test_replica_with_a_sent_delete_order_is_copied_not_relisted() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handle, server = await unlisted(scene)
         scene.away = {server.name}
-        for _ in range(12):  # its heartbeats come, but it has not carried the order out yet
+        for _ in range(12):  # it sends heartbeats but has not executed the order yet
             reply = await server.beat()
             if handle in [order.handle for order in reply.orders]:
                 break
             await scene.pass_time(1)
         else:
-            raise AssertionError("the surplus replica was to be deleted")
+            raise AssertionError("the surplus replica was never ordered deleted")
         lost = next(scene.servers[name] for name in sorted(scene.holders(handle)))
         scene.away |= {lost.name}
         for _ in range(16):
             await scene.pass_time(1)
             reply = await server.beat()
-            assert server.name not in scene.holders(handle), "what is about to go must not count"
+            assert server.name not in scene.holders(handle), "a replica about to be deleted must not count"
             if handle in [order.handle for order in reply.copies]:
                 break
         else:
-            raise AssertionError("a copy was to be ordered to the only server without a listed one")
-        await server.beat(added=[server.replicas[handle]])  # the order to copy it keeps it
+            raise AssertionError("no copy was ordered to the only server without a listed replica")
+        await server.beat(added=[server.replicas[handle]])  # the copy order makes it keep the replica
         assert server.name in scene.holders(handle)
 
     run(test())
 
 
-def test_a_server_keeps_the_last_replica_that_it_was_told_to_delete_however_late_the_others_are_given_up() -> None:
+def test_delete_of_the_last_replica_is_cancelled_however_late_the_others_die() -> None:
     async def test() -> None:
         scene = await Scene.begin(4, dead_after_s=2 * RESEND_AFTER_S)
         handle, server = await unlisted(scene)
         scene.away = {server.name}
         while handle not in {order.handle for order in (await server.beat()).orders}:
             await scene.pass_time(1)
-        scene.away = set(scene.servers)  # the others for good; this one has not carried the order out yet
+        scene.away = set(scene.servers)  # the others are gone; this one has not executed the order yet
         for _ in range(60):
             await scene.pass_time(1)
             copies = {order.handle for order in (await server.beat()).copies}
-            assert server.name not in scene.holders(handle), "what is about to go must not count"
+            assert server.name not in scene.holders(handle), "a replica about to be deleted must not count"
             if handle in copies:
-                break  # this takes the order to delete it back
+                break  # this cancels the delete order
         else:
             pytest.fail("it was not told to keep it")
 
     run(test())
 
 
-def test_a_server_that_was_silent_when_it_was_to_keep_the_last_replica_is_told_so_again() -> None:
+def test_cancellation_of_a_last_replica_delete_is_resent_after_an_outage() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handle, server = await unlisted(scene)
         scene.away = {server.name}
         while handle not in {order.handle for order in (await server.beat()).orders}:
             await scene.pass_time(1)
-        scene.away = set(scene.servers)  # the others for good
+        scene.away = set(scene.servers)  # the others are permanently gone
         for _ in range(2):
             for _ in range(20):
                 await scene.pass_time(1)
@@ -300,7 +300,7 @@ def test_a_server_that_was_silent_when_it_was_to_keep_the_last_replica_is_told_s
                     break
             else:
                 pytest.fail("it was not told to keep it")
-            await scene.pass_time(20)  # that answer is lost, and its network is down for a while
+            await scene.pass_time(20)  # the reply is lost, and the server's network is down for a while
         scene.away.remove(server.name)
         await scene.pass_time(5)
         assert scene.holders(handle) >= {server.name}
@@ -308,13 +308,13 @@ def test_a_server_that_was_silent_when_it_was_to_keep_the_last_replica_is_told_s
     run(test())
 
 
-def test_a_surplus_replica_on_a_server_that_is_drained_is_listed_again_when_it_is_the_only_one_left() -> None:
+def test_last_surplus_replica_on_a_draining_server_is_relisted() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handle, server = await unlisted(scene)
         scene.away = {server.name}
         while handle not in {order.handle for order in (await server.beat()).orders}:
-            await scene.pass_time(1)  # until it is told to delete it; that answer is lost
+            await scene.pass_time(1)  # until the delete order is sent; that reply is lost
         await scene.trio.expect(DecommissionServerReply, DecommissionServer(server.name))
         scene.away = scene.servers.keys() - {server.name}
         await scene.pass_time(30)
@@ -323,11 +323,11 @@ def test_a_surplus_replica_on_a_server_that_is_drained_is_listed_again_when_it_i
     run(test())
 
 
-def test_no_surplus_replica_goes_while_the_others_are_on_silent_servers() -> None:
+def test_surplus_is_not_deleted_while_the_other_servers_are_unresponsive() -> None:
     async def test() -> None:
         scene = await Scene.begin(4, dead_after_s=100.0)
         handle, server = await unlisted(scene)
-        scene.away = scene.holders(handle)  # their rack lost its power a moment ago
+        scene.away = scene.holders(handle)  # their rack just lost power
         await scene.pass_time(20)
         assert handle in server.replicas
         scene.away = set()
@@ -337,7 +337,7 @@ def test_no_surplus_replica_goes_while_the_others_are_on_silent_servers() -> Non
     run(test())
 
 
-def test_what_a_dead_server_was_to_delete_is_not_judged_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_surplus_on_a_dead_server_is_not_rechecked(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         handle, server = await unlisted(scene)
@@ -354,7 +354,7 @@ def test_what_a_dead_server_was_to_delete_is_not_judged_again_and_again(monkeypa
     run(test())
 
 
-def test_an_unlisted_replica_that_goes_while_it_is_listed_again_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_deleted_while_being_relisted_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         scene = await Scene.begin(4, garbage_grace_s=1000.0)
         handle, server = await unlisted(scene)
@@ -399,7 +399,7 @@ def test_a_failed_copy_is_tried_elsewhere_after_a_pause() -> None:
     run(test())
 
 
-def test_an_order_that_its_server_never_mentions_is_sent_again_and_then_given_to_another() -> None:
+def test_unacknowledged_order_is_resent_and_then_reassigned() -> None:
     async def test() -> None:
         scene = await Scene.begin(5)
         (handle,) = await scene.store("/f")
@@ -421,7 +421,7 @@ def test_an_order_that_its_server_never_mentions_is_sent_again_and_then_given_to
     run(test())
 
 
-def test_an_order_is_not_taken_for_lost_before_its_server_could_mention_it() -> None:
+def test_order_is_not_lost_before_its_server_can_acknowledge_it() -> None:
     async def test() -> None:
         scene = await Scene.begin(5, heartbeat_interval_s=30.0, dead_after_s=60.0, repair_after_s=60.0)
         scene.turn_s = 30
@@ -449,7 +449,7 @@ def test_setrep_is_carried_out_in_both_directions() -> None:
     run(test())
 
 
-def test_a_new_leader_starts_no_storm_for_servers_that_it_has_not_heard() -> None:
+def test_new_leader_starts_no_repair_storm_before_first_heartbeats() -> None:
     async def test() -> None:
         scene = await Scene.begin(4)
         await scene.store("/f", 20)
@@ -466,8 +466,8 @@ def test_a_new_leader_starts_no_storm_for_servers_that_it_has_not_heard() -> Non
     run(test())
 
 
-def test_a_new_leader_beside_a_dead_server_removes_and_copies_nothing() -> None:
-    """It presumes the dead one alive, and knows nothing of its disk: that is no server to be relieved."""
+def test_new_leader_with_a_dead_server_neither_trims_nor_copies() -> None:
+    """The leader presumes the dead server alive and knows nothing about its disk, so it must not balance it."""
 
     async def test() -> None:
         scene = await Scene.begin(5, balance=True, dead_after_s=10.0)
@@ -530,10 +530,10 @@ def test_a_deleted_chunk_is_no_longer_repaired() -> None:
     run(test())
 
 
-def test_a_server_that_has_done_its_copies_gets_more_with_the_answer_and_the_end_is_noticed_at_once(
+def test_heartbeat_reply_refills_copy_orders_and_detects_completion(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(repair_module, "COPIES_WAITING_MAX", 4)  # of one server at a time
+    monkeypatch.setattr(repair_module, "COPIES_WAITING_MAX", 4)  # per server
 
     async def test() -> None:
         scene = await Scene.begin(4)
@@ -547,8 +547,8 @@ def test_a_server_that_has_done_its_copies_gets_more_with_the_answer_and_the_end
         monitor = scene.trio.leader.monitor
         survey = monitor.survey
         assert survey is not None
-        assert sum(survey.waiting) > 3 * 4, "there is more to do than the orders of one turn"
-        for _ in range(40):  # no duty has a turn from here on
+        assert sum(survey.waiting) > 3 * 4, "there is more work than one run can order"
+        for _ in range(40):  # no background task runs from here on
             for name in ("c2", "c3", "c4"):
                 await scene.servers[name].work()
         assert monitor.survey is not None
@@ -557,7 +557,7 @@ def test_a_server_that_has_done_its_copies_gets_more_with_the_answer_and_the_end
     run(test())
 
 
-def test_a_replica_whose_order_to_go_was_not_heard_is_listed_again_when_it_is_the_only_one_left() -> None:
+def test_last_replica_is_relisted_if_its_delete_order_was_lost() -> None:
     async def test() -> None:
         scene = await Scene.begin(3, replication=2)
         (handle,) = await scene.store("/f")
@@ -571,9 +571,9 @@ def test_a_replica_whose_order_to_go_was_not_heard_is_listed_again_when_it_is_th
         for _ in range(20):
             await scene.pass_time(1)
             if handle in {order.handle for order in (await scene.servers[spare].beat()).orders}:
-                break  # the answer is lost
+                break  # the reply is lost
         else:
-            pytest.fail("it was never ordered to go")
+            pytest.fail("its deletion was never ordered")
         scene.away = scene.holders(handle)
         await scene.pass_time(30)
         assert spare in scene.holders(handle)
@@ -582,7 +582,7 @@ def test_a_replica_whose_order_to_go_was_not_heard_is_listed_again_when_it_is_th
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_a_surplus_replica_that_did_not_hear_its_order_to_go_is_kept_when_the_others_are_lost_one_by_one(
+def test_surplus_with_a_lost_delete_order_is_kept_as_others_fail_one_by_one(
     is_silent: bool,
 ) -> None:
     async def test() -> None:
@@ -596,11 +596,11 @@ def test_a_surplus_replica_that_did_not_hear_its_order_to_go_is_kept_when_the_ot
         spare.free = 0
         scene.away = {spare.name}
         while handle not in {order.handle for order in (await spare.beat()).orders}:
-            await scene.pass_time(1)  # until it is told to delete it; that answer is lost
+            await scene.pass_time(1)  # until the delete order is sent; that reply is lost
         first, second = scene.holders(handle)
         scene.away = {first, *scene.servers.keys() - {first, second, spare.name}}
         scene.away |= {spare.name} if is_silent else set()  # its network is down for a while
-        await scene.pass_time(8)  # too few for the only server that could take a copy
+        await scene.pass_time(8)  # too short for repair to the only server that could accept a copy
         scene.away = scene.away - {spare.name} | {second}
         await scene.pass_time(30)
         assert scene.holders(handle) >= {spare.name}
@@ -623,7 +623,7 @@ def test_a_small_chunk_is_copied_though_there_is_no_room_for_many_large_ones(
         scene.away = {"c4"}
         await scene.pass_time(20)
         assert sum(len(scene.alive_holders(handle)) < replication for handle in large) > len(large) // 3
-        small = ChunkHandle(large[0][:-1] + bytes([large[0][-1] ^ 1]))  # as old as these
+        small = ChunkHandle(large[0][:-1] + bytes([large[0][-1] ^ 1]))  # same allocation time
         chain = tuple(scene.servers[name].server_id for name in ("c1", "c2"))
         for name in ("c1", "c2"):
             await scene.servers[name].beat(added=[scene.servers[name].put(small, 1000, 7)])

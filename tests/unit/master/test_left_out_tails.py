@@ -1,4 +1,4 @@
-"""What becomes of the tails on servers that were away when their tail was sealed on the others?"""
+"""Tails on servers that were unreachable when the tail was sealed on the others."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.in_process.record_append import DEADLINE, PATH, TIME_MS, SimS
 
 
 class Scene:
-    """A file with records, of whose chain only the head is there to seal the tail."""
+    """A file with records in an open tail, which is to be sealed while only the head is reachable."""
 
     def __init__(self, world: TailWorld) -> None:
         self.world = world
@@ -36,7 +36,7 @@ class Scene:
         self.head, *self.others = (by_id[server_id] for server_id in tail.servers)
 
     def seal_on_the_head_alone(self) -> bytes:
-        """Return what is in the file then."""
+        """Seal while the other servers are down, and return the file's content."""
         for server in self.others:
             server.is_up = False
         self.world.seal(self.handle)
@@ -46,7 +46,7 @@ class Scene:
         return self.world.content()
 
     def turn(self) -> None:
-        """Let all servers report their tails, and the leader act on it."""
+        """Send a tail report from every server, and run the leader's tail task once."""
 
         async def test() -> None:
             for server in self.world.servers.values():
@@ -63,7 +63,7 @@ class Scene:
         return {name for name, server in self.world.servers.items() if server.server_id in chunk.servers}
 
     def change(self, server: SimServer, *, is_added: bool) -> None:
-        """Let the map hear that a server got or lost a replica of the chunk."""
+        """Add or remove the server's replica of the chunk in the chunk map."""
         chunk = self.world.state.chunk(self.handle)
         assert chunk is not None
         change = ReplicaChange(self.handle, is_added, chunk.length, chunk.crc)
@@ -82,7 +82,7 @@ def scene(tmp_path: Path) -> Iterator[Scene]:
     world.close()
 
 
-def test_tails_that_were_left_out_of_a_seal_become_the_replicas_that_are_missing(scene: Scene) -> None:
+def test_tails_that_missed_the_seal_become_replicas(scene: Scene) -> None:
     content = scene.seal_on_the_head_alone()
     scene.turn()
     assert len(scene.holders()) >= 2, "nothing had to be copied"
@@ -92,7 +92,7 @@ def test_tails_that_were_left_out_of_a_seal_become_the_replicas_that_are_missing
     assert scene.world.content() == content
 
 
-def test_a_chunk_whose_only_replica_is_lost_comes_back_from_a_tail_that_was_left_out(scene: Scene) -> None:
+def test_lost_chunk_is_recovered_from_a_tail_that_missed_the_seal(scene: Scene) -> None:
     content = scene.seal_on_the_head_alone()
     scene.head.store.delete(scene.handle)
     scene.change(scene.head, is_added=False)
@@ -101,13 +101,13 @@ def test_a_chunk_whose_only_replica_is_lost_comes_back_from_a_tail_that_was_left
     assert scene.world.content() == content
 
 
-def test_a_new_leader_that_heard_nobody_else_lets_no_tail_go(scene: Scene) -> None:
+def test_new_leader_without_other_heartbeats_drops_no_tail(scene: Scene) -> None:
     scene.seal_on_the_head_alone()
     second, left_out = scene.others
     scene.change(second, is_added=True)
     scene.leader._view.reset(SYSTEM_CLOCK.monotonic())
     scene.leader._view.register(left_out.server_id, b"", left_out.name, 1, SYSTEM_CLOCK.monotonic())
-    scene.head.is_up = second.is_up = False  # for good
+    scene.head.is_up = second.is_up = False  # permanently
     scene.turn()
     assert left_out.name in scene.holders()
 
@@ -130,7 +130,7 @@ def test_a_tail_that_cannot_become_a_replica_is_kept_until_there_are_enough(
     assert not any(map(scene.has_tail, scene.others))
 
 
-def test_a_tail_goes_with_its_file(scene: Scene) -> None:
+def test_tail_is_dropped_with_its_file(scene: Scene) -> None:
     scene.seal_on_the_head_alone()
     scene.world.state.apply(TIME_MS, Delete(CallId(SessionId(b"s" * 16), 1, 1), PATH, skip_trash=True))
     scene.turn()

@@ -1,4 +1,4 @@
-"""Work per item does not grow with the number of files: counted in calls, not in seconds (bench/linear.py times it)."""
+"""Work per item does not grow with the number of files. Measured in calls; bench/linear.py measures time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RATIO_MAX = 1.25  # eight times as many files; anything quadratic would be near 
 
 
 class Calls:
-    """Counts the calls that this thread makes, of Python and of C functions."""
+    """Counts the Python and C function calls made by this thread."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -61,8 +61,8 @@ def test_calls_per_item_do_not_grow_with_the_number_of_files(name: str) -> None:
     assert many / few <= RATIO_MAX, f"{few:.1f} calls for each of {FEW}, {many:.1f} for each of {MANY}"
 
 
-def test_a_repair_of_many_walks_looks_at_each_chunk_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only so many chunks are kept in mind: with many more to repair, the walks must not all begin at the beginning."""
+def test_repair_with_many_scans_examines_each_chunk_only_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The backlog is bounded, so a large repair needs many scans. They must not all start from the beginning."""
     monkeypatch.setattr(monitor, "BUCKET_MAX", 30)
     monkeypatch.setattr(monitor, "LOW_WATER", 10)
 
@@ -79,14 +79,14 @@ def test_a_repair_of_many_walks_looks_at_each_chunk_a_few_times(monkeypatch: pyt
 
         monkeypatch.setattr(state.chunks, "select", counted)
         repaired = await WORKS["repair of a lost server"](filled)
-        assert repaired > 2 * monitor.BUCKET_MAX, "the walks would not have to go on"
+        assert repaired > 2 * monitor.BUCKET_MAX, "the repair must need several scans"
         return seen / count
 
     few, many = (asyncio.run(looked_at(count)) for count in (FEW, MANY))
     assert many <= 2 * few, f"each of {FEW} chunks was looked at {few:.1f} times, each of {MANY} {many:.1f} times"
 
 
-def test_calls_for_each_entry_of_the_trash_do_not_grow_where_one_path_was_deleted_again_and_again() -> None:
+def test_trash_cost_per_entry_is_constant_for_a_repeatedly_deleted_path() -> None:
     def calls_per_item(count: int) -> float:
         trash = Trash()
         with Calls() as calls:

@@ -1,4 +1,4 @@
-"""The soft view of chunk servers: who counts as alive, who may register, and what changed."""
+"""The leader's view of chunk servers: liveness, registration and transitions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def beat(server_id: ServerId, incarnation: bytes = b"1", free: int = 500) -> Hea
     return Heartbeat(server_id, incarnation, 1000, free, 3, 1, (DiskReport("/d", 1000, free, 3, "ok"),))
 
 
-def test_a_silent_server_becomes_late_then_dead_and_a_heartbeat_brings_it_back() -> None:
+def test_server_becomes_late_then_dead_and_a_heartbeat_revives_it() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
     assert it.liveness(A, 103.0) is Liveness.ALIVE
@@ -32,7 +32,7 @@ def test_a_silent_server_becomes_late_then_dead_and_a_heartbeat_brings_it_back()
     assert it.liveness(A, 120.0) is Liveness.ALIVE
 
 
-def test_a_new_leader_presumes_unheard_servers_for_dead_after_only() -> None:
+def test_new_leader_presumes_servers_alive_only_for_dead_after() -> None:
     it = view()
     assert it.liveness(A, 110.0) is Liveness.LATE
     assert it.offered([A, B], 110.0) == {A, B}
@@ -41,7 +41,7 @@ def test_a_new_leader_presumes_unheard_servers_for_dead_after_only() -> None:
     assert it.age_s(A, 105.0) == NEVER_HEARD_S
 
 
-def test_a_reset_forgets_who_was_heard() -> None:
+def test_reset_clears_the_view() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
     it.reset(200.0)
@@ -50,14 +50,14 @@ def test_a_reset_forgets_who_was_heard() -> None:
     assert it.liveness(A, 201.0) is Liveness.LATE
 
 
-def test_a_heartbeat_of_another_incarnation_is_not_taken() -> None:
+def test_heartbeat_from_another_incarnation_is_rejected() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
     assert not it.heard(beat(A, b"2"), 105.0)
     assert it.age_s(A, 105.0) == 5.0
 
 
-def test_a_restart_at_the_same_address_is_accepted_at_once() -> None:
+def test_restart_at_the_same_address_is_accepted_immediately() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
     assert it.twin_of(A, b"2", HOME, 100.1) is None
@@ -72,7 +72,7 @@ def test_a_copied_identity_is_refused_while_the_first_one_lives() -> None:
     twin = it.twin_of(A, b"2", AWAY, 102.0)
     assert twin is not None
     assert twin.address == HOME
-    assert it.twin_of(A, b"2", AWAY, 102.1) is None, "silent for more than two heartbeats: it moved"
+    assert it.twin_of(A, b"2", AWAY, 102.1) is None, "no heartbeat for two intervals: the server moved"
 
 
 def test_the_same_incarnation_registers_again_without_losing_its_heartbeat() -> None:
@@ -86,7 +86,7 @@ def test_the_same_incarnation_registers_again_without_losing_its_heartbeat() -> 
     assert it.age_s(A, 102.0) == 0.0
 
 
-def test_a_wiped_server_makes_its_former_identity_dead_at_once() -> None:
+def test_wiped_server_makes_its_former_id_dead_immediately() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
     it.register(B, b"2", HOME, 1000, 101.0)
@@ -95,7 +95,7 @@ def test_a_wiped_server_makes_its_former_identity_dead_at_once() -> None:
     assert not it.heard(beat(A), 101.5), "the former identity has to register again"
 
 
-def test_promises_fade_with_heartbeats() -> None:
+def test_promised_space_decays_with_heartbeats() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
     for _ in range(4):
@@ -110,7 +110,7 @@ def test_promises_fade_with_heartbeats() -> None:
     assert (server.promised_size, server.promised_count) == (50, 0)
 
 
-def test_transitions_are_told_once() -> None:
+def test_transitions_are_reported_once() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
     assert it.transitions([A, B], 100.0) == [Transition(A, None, Liveness.ALIVE), Transition(B, None, Liveness.LATE)]
@@ -124,12 +124,12 @@ def test_transitions_are_told_once() -> None:
     assert it.transitions([A, B], 112.0) == [Transition(A, Liveness.DEAD, Liveness.ALIVE)]
 
 
-def test_a_pause_of_the_master_is_not_a_silence_of_the_servers() -> None:
+def test_master_pause_does_not_make_servers_unresponsive() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
     it.register(B, b"2", AWAY, 1000, 100.0)
-    it.heard(beat(B, b"2"), 160.0)  # its heartbeat was the first thing done after the pause
+    it.heard(beat(B, b"2"), 160.0)  # its heartbeat was processed first after the pause
     it.forgive(58.0, 160.0)
     assert it.liveness(A, 160.0) is Liveness.ALIVE
     assert it.age_s(A, 160.0) == 2.0
-    assert it.age_s(B, 161.0) == 1.0, "nobody was heard in the future"
+    assert it.age_s(B, 161.0) == 1.0, "the last heartbeat is never moved into the future"

@@ -1,4 +1,4 @@
-"""Walks of the chunk map that end early, and go on there the next time, still find what matters most."""
+"""Chunk map scans that stop early and resume later still find the most urgent chunks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def after_a_loss(endangered: int) -> tuple[Filled, list[ChunkHandle]]:
-    """Return a cluster that lost c1, and the last chunks of the map, of which one replica is left."""
+    """Return a cluster that lost c1, and the last chunks in the map, which have only one replica left."""
     filled = await Filled.fill(300)
     lost, rest = filled.servers[0], filled.servers[1:]
     handles = sorted(lost.replicas)[-endangered:]
@@ -38,7 +38,7 @@ async def after_a_loss(endangered: int) -> tuple[Filled, list[ChunkHandle]]:
     return filled, handles
 
 
-def test_the_last_chunk_of_the_map_is_found_though_the_first_ones_fill_the_memory() -> None:
+def test_urgent_chunk_at_the_end_of_the_map_is_found_with_a_full_backlog() -> None:
     async def scenario() -> None:
         filled, (endangered,) = await after_a_loss(1)
         sight = filled.trio.leader.monitor
@@ -51,8 +51,8 @@ def test_the_last_chunk_of_the_map_is_found_though_the_first_ones_fill_the_memor
     asyncio.run(scenario())
 
 
-def test_what_is_known_is_kept_when_a_walk_goes_on_elsewhere() -> None:
-    """The known ones wait longest: they come first, unless they wait no longer."""
+def test_backlog_is_kept_when_a_scan_resumes() -> None:
+    """Backlog chunks have waited longest, so they stay first unless they no longer need work."""
 
     async def scenario() -> None:
         filled, _ = await after_a_loss(1)

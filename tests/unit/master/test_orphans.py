@@ -1,4 +1,4 @@
-"""Can deleting an orphan ever meet a commit of the same chunk? Races of orders, commits, leaders and clocks."""
+"""Orphan deletion never races with a commit of the same chunk, across leader changes and wrong clocks."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def started(**settings: Any) -> tuple[MasterTrio, PretendServer]:
 
 
 async def bring_options(trio: MasterTrio) -> None:
-    """Let the leader bring options and clock of the state up to date."""
+    """Have the leader update the state's options and clock."""
     await OptionsDuty(trio.config, trio.leader.state, trio.leader.leadership).run_once()
 
 
@@ -56,11 +56,11 @@ def commit_of(trio: MasterTrio, server: PretendServer, handle: ChunkHandle) -> C
 
 
 async def ordered_away(server: PretendServer) -> set[ChunkHandle]:
-    """Return what a full report leads to."""
+    """Send a full report, and return the chunks whose deletion is ordered in the replies."""
     return {order.handle for reply in await server.report() for order in reply.orders}
 
 
-def test_a_chunk_that_was_ordered_away_can_never_be_committed() -> None:
+def test_chunk_ordered_deleted_can_never_be_committed() -> None:
     async def test() -> None:
         trio, server = await started()
         handle = await written(trio, server)
@@ -77,7 +77,7 @@ def test_a_chunk_that_was_ordered_away_can_never_be_committed() -> None:
     run(test())
 
 
-def test_a_chunk_that_can_be_committed_is_never_ordered_away() -> None:
+def test_committable_chunk_is_never_ordered_deleted() -> None:
     async def test() -> None:
         trio, server = await started()
         handle = await written(trio, server)
@@ -87,26 +87,26 @@ def test_a_chunk_that_can_be_committed_is_never_ordered_away() -> None:
         await trio.ask(commit_of(trio, server, handle))
         trio.clock.advance(2 * GRACE_S)
         await bring_options(trio)
-        assert await ordered_away(server) == set(), "a committed chunk may be as old as it likes"
+        assert await ordered_away(server) == set(), "a committed chunk is kept regardless of age"
 
     run(test())
 
 
-def test_a_deposed_leader_orders_nothing_away_that_the_new_one_may_have_committed() -> None:
+def test_deposed_leader_does_not_delete_what_its_successor_may_have_committed() -> None:
     async def test() -> None:
         trio, server = await started()
         handle = await written(trio, server)
         old = trio.leader.state
-        trio.clock.advance(10 * GRACE_S)  # no command came: the old state knows no later time than it has proof of
+        trio.clock.advance(10 * GRACE_S)  # no command was applied, so the state clock has not advanced
         assert allocated_ms(handle) >= old.horizon_ms
         assert await ordered_away(server) == set()
         await trio.ask(commit_of(trio, server, new_chunk_handle(trio.clock.wall_ms())))
-        assert await ordered_away(server) == {handle}, "a command has brought the time along"
+        assert await ordered_away(server) == {handle}, "a command has advanced the state clock"
 
     run(test())
 
 
-def test_a_deposed_leader_may_allocate_because_the_true_one_judges_the_commit() -> None:
+def test_deposed_leader_may_allocate_because_the_real_leader_validates_the_commit() -> None:
     async def test() -> None:
         trio, server = await started()
         depose_unnoticed(trio)
@@ -115,18 +115,18 @@ def test_a_deposed_leader_may_allocate_because_the_true_one_judges_the_commit() 
         stranger = PretendServer(trio, 9)
         refused = await trio.refused(commit_of(trio, stranger, late.handle))
         assert isinstance(refused, InvalidArgument), "a server that is not registered with the true leader"
-        await trio.ask(commit_of(trio, server, good.handle))  # the bytes are where it says: nothing is wrong with it
+        await trio.ask(commit_of(trio, server, good.handle))  # the data is where the commit says, so it is valid
         await trio.ask(Delete(trio.call(), "/f", skip_trash=True))
         trio.clock.advance(GRACE_S + 1)
         await bring_options(trio)
         assert isinstance(await trio.refused(commit_of(trio, server, late.handle)), Conflict)
-        assert isinstance(await trio.refused(Allocate(1), to="m1"), NotEnoughServers), "it hears nobody any more"
+        assert isinstance(await trio.refused(Allocate(1), to="m1"), NotEnoughServers), "it receives no more heartbeats"
 
     run(test())
 
 
 def depose_unnoticed(trio: MasterTrio) -> None:
-    """Let m2 lead while m1, cut off, has not noticed yet."""
+    """Elect m2 while m1 is partitioned and still believes it is the leader."""
     trio.group._cut_off.add("m1")
     trio.group.leader = None
     trio.group.elect("m2")
@@ -137,7 +137,7 @@ async def allocate_at(trio: MasterTrio, name: str) -> AllocatedChunk:
     return (await trio.expect(AllocateReply, Allocate(1), to=name)).chunks[0]
 
 
-def test_a_longer_grace_does_not_bring_back_what_was_given_up() -> None:
+def test_longer_grace_period_does_not_revive_orphans() -> None:
     async def test() -> None:
         trio, server = await started()
         handle = await written(trio, server)
@@ -154,7 +154,7 @@ def test_a_longer_grace_does_not_bring_back_what_was_given_up() -> None:
     run(test())
 
 
-def test_a_leader_whose_clock_is_late_allocates_chunks_that_can_be_committed() -> None:
+def test_leader_with_a_lagging_clock_allocates_committable_chunks() -> None:
     async def test() -> None:
         trio, server = await started()
         trio.clock.step_wall(-100 * GRACE_S)
@@ -170,7 +170,7 @@ def test_masters_that_lost_their_state_delete_nothing_of_the_old_one(caplog: pyt
         old, server = await started()
         handle = await written(old, server)
         await old.ask(commit_of(old, server, handle))
-        trio = MasterTrio(orphan_grace_s=GRACE_S)  # the same cluster, begun anew with empty data directories
+        trio = MasterTrio(orphan_grace_s=GRACE_S)  # the same cluster, restarted with empty data directories
         trio.clock.advance(10 * GRACE_S)
         await trio.start()
         server.trio = trio
@@ -181,13 +181,13 @@ def test_masters_that_lost_their_state_delete_nothing_of_the_old_one(caplog: pyt
         assert any("foreign_replicas_kept" in record.getMessage() for record in caplog.records)
         for _ in range(2):
             await server.report()
-            assert trio.leader.cluster_view().stray_count == 1, "a report told again counts once"
+            assert trio.leader.cluster_view().stray_count == 1, "a repeated report counts once"
 
     run(test())
 
 
-def test_a_state_that_was_born_by_a_late_clock_deletes_nothing_of_the_old_one() -> None:
-    """A machine without a battery starts with an empty disk, long ago; then the network tells it the time."""
+def test_state_created_with_a_lagging_clock_keeps_replicas_of_the_old_state() -> None:
+    """A machine without an RTC battery starts with an empty disk and a time far in the past, which NTP corrects."""
 
     async def test() -> None:
         trio = MasterTrio(orphan_grace_s=GRACE_S)
@@ -210,14 +210,14 @@ def test_a_state_that_was_born_by_a_late_clock_deletes_nothing_of_the_old_one() 
     run(test())
 
 
-def test_orphans_are_collected_without_a_restart_of_anybody() -> None:
+def test_orphans_are_collected_without_any_restart() -> None:
     async def test() -> None:
         trio, server = await started()
         handle = await written(trio, server)
         assert not (await server.beat()).must_report
         trio.clock.advance(REPORT_EVERY_S + 1)
         await bring_options(trio)
-        assert (await server.beat()).must_report, "a full report is asked for now and then"
+        assert (await server.beat()).must_report, "full reports are requested periodically"
         assert await ordered_away(server) == {handle}
         await trio.leader.reports.compare_next()
         assert not (await server.beat()).must_report
@@ -225,7 +225,7 @@ def test_orphans_are_collected_without_a_restart_of_anybody() -> None:
     run(test())
 
 
-def test_birth_and_horizon_survive_a_checkpoint() -> None:
+def test_creation_time_and_horizon_survive_a_checkpoint() -> None:
     async def test() -> None:
         trio, _ = await started()
         trio.clock.advance(5 * GRACE_S)

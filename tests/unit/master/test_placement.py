@@ -1,4 +1,4 @@
-"""Where new chunks go: eligibility, racks, weights and chain order, with chance under the test's control."""
+"""Placement of new chunks: eligibility, racks, weights and chain order, with seeded randomness."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_chain_uses_as_many_racks_as_it_can(racks: list[str], seed: int) -> No
     assert len(used) == min(3, len(set(racks)))
 
 
-def test_servers_of_one_rack_stand_side_by_side_in_the_chain() -> None:
+def test_servers_of_one_rack_are_adjacent_in_the_chain() -> None:
     candidates = [candidate(1, "a"), candidate(2, "b"), candidate(3, "a"), candidate(4, "b")]
     for seed in range(50):
         (chain,) = plan(candidates, replication=4, seed=seed)
@@ -66,14 +66,14 @@ def test_heads_of_chains_are_spread() -> None:
     assert min(heads.values()) > 100
 
 
-def test_more_room_draws_more_chunks() -> None:
+def test_server_with_more_free_space_gets_more_chunks() -> None:
     wins: Counter[int] = Counter()
     for seed in range(400):
         wins.update(plan([candidate(1, room=6400), candidate(2, room=640)], replication=1, seed=seed)[0])
     assert wins[1] > 5 * wins[2] > 0
 
 
-def test_a_busy_server_is_damped() -> None:
+def test_busy_server_gets_fewer_chunks() -> None:
     wins: Counter[int] = Counter()
     for seed in range(400):
         wins.update(plan([candidate(1, load=9), candidate(2)], replication=1, seed=seed)[0])
@@ -85,7 +85,7 @@ def test_one_call_spreads_its_own_chunks() -> None:
     assert max(wins.values()) <= 24
 
 
-def test_a_server_that_is_promised_full_comes_last_but_does_come() -> None:
+def test_server_whose_space_is_all_promised_is_the_last_resort() -> None:
     full, free = candidate(1, room=640, promised=600), candidate(2, "r2", room=640)
     assert all(plan([full, free], replication=1, seed=seed) == [(2,)] for seed in range(50))
     assert sorted(plan([full, free], replication=2)[0]) == [1, 2]
@@ -104,13 +104,13 @@ def test_without_candidates_chains_are_empty() -> None:
         (0, 3, 1, 1),
         (0, 3, 2, 2),
         (0, 3, 9, 2),
-        (0, 1, 9, 1),  # who wants one copy of a file gets one
+        (0, 1, 9, 1),  # replication 1 needs only one server
         (1, 3, 9, 1),
         (3, 3, 2, 3),
         (3, 2, 2, 2),
     ],
 )
-def test_two_copies_are_the_rule_wherever_there_are_two_servers(
+def test_two_replicas_are_required_by_default_with_two_or_more_servers(
     configured: int, replication: int, servers: int, needed: int
 ) -> None:
     assert replicas_needed(configured, replication, servers) == needed

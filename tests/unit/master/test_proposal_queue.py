@@ -1,4 +1,4 @@
-"""Is each change answered in the step that decides it, with what the state or the log said; does each wait end?"""
+"""Each mutation is answered directly from the log's callback, with its result or error, and every wait is bounded."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ WAIT_S = 30.0
 
 
 class PretendLeadership:
-    """A log of which the test decides what becomes of each command."""
+    """A fake log in which the test decides the outcome of each command."""
 
     def __init__(self) -> None:
         self.submitted: list[tuple[Message, Waiter]] = []
@@ -57,7 +57,7 @@ class PretendLeadership:
 
 
 class PretendTails:
-    """Tails that are sealed when the test says so."""
+    """A fake tail coordinator that finishes sealing when the test sets `sealed`."""
 
     def __init__(self) -> None:
         self.sealed = asyncio.Event()
@@ -71,7 +71,7 @@ class PretendTails:
 
 
 class Changes:
-    """A gate between pretended neighbours."""
+    """A `ProposalQueue` with fake dependencies."""
 
     def __init__(self) -> None:
         self.leadership, self.tails, self.meter = PretendLeadership(), PretendTails(), MasterMeter()
@@ -95,7 +95,7 @@ def run(test: Callable[[Changes], Any]) -> None:
     asyncio.run(bounded())
 
 
-def test_a_change_is_answered_in_the_step_that_decides_it() -> None:
+def test_mutation_is_answered_from_the_log_callback() -> None:
     async def test(changes: Changes) -> None:
         first, second = changes.ask("/a"), changes.ask("/b")
         assert not first.is_known
@@ -113,7 +113,7 @@ def test_a_change_is_answered_in_the_step_that_decides_it() -> None:
     ("told", "heard"),
     [(NotLeader("m1 does not lead"), "ask m2"), (OutcomeUnknown("leadership was lost"), "leadership was lost")],
 )
-def test_what_the_log_tells_is_told_on(told: DfsError, heard: str) -> None:
+def test_log_errors_are_passed_to_the_client(told: DfsError, heard: str) -> None:
     async def test(changes: Changes) -> None:
         refused_later = changes.ask()
         changes.leadership.end(None, told)
@@ -140,7 +140,7 @@ def test_a_bad_path_is_not_logged_unless_the_call_makes_a_session() -> None:
     run(test)
 
 
-def test_a_change_waits_as_long_as_its_caller_does_and_one_that_is_late_never_happens() -> None:
+def test_mutation_uses_the_client_deadline_and_is_not_submitted_after_it() -> None:
     async def test(changes: Changes) -> None:
         asked = ((1.0, 1.0), (600.0, PROPOSE_TIMEOUT_S))
         begun_s = time.monotonic()
@@ -157,7 +157,7 @@ def test_a_change_waits_as_long_as_its_caller_does_and_one_that_is_late_never_ha
     run(test)
 
 
-def test_a_change_that_open_tails_are_in_the_way_of_waits_for_their_sealing_and_holds_nobody_up() -> None:
+def test_mutation_blocked_by_open_tails_waits_without_blocking_others() -> None:
     async def test(changes: Changes) -> None:
         waiting, other = changes.ask("/tail"), changes.ask("/b")
         changes.leadership.end(ErrorReply.of(TailOpen("records are being appended")))
@@ -172,7 +172,7 @@ def test_a_change_that_open_tails_are_in_the_way_of_waits_for_their_sealing_and_
     run(test)
 
 
-def test_sealing_is_given_up_when_nobody_waits_for_it_any_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sealing_times_out_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposals, "SEAL_GRACE_S", 0.0)
 
     async def test(changes: Changes) -> None:
@@ -185,7 +185,7 @@ def test_sealing_is_given_up_when_nobody_waits_for_it_any_more(monkeypatch: pyte
     run(test)
 
 
-def test_a_state_that_answers_nonsense_is_a_bug_and_no_answer() -> None:
+def test_non_message_result_is_an_internal_error() -> None:
     async def test(changes: Changes) -> None:
         answer = changes.ask()
         changes.leadership.end("nonsense")

@@ -1,4 +1,4 @@
-"""Is each read answered in the step that ends its proof, from the state of that moment; and does each wait end?"""
+"""Each read is answered from the state at the time leadership is confirmed, and every wait is bounded."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WAIT_S = 30.0
 
 
 class PretendLeadership:
-    """Proofs that the test ends."""
+    """A fake leadership whose ReadIndex confirmations the test completes."""
 
     def __init__(self) -> None:
         self.waiting: list[Waiter] = []
@@ -35,7 +35,7 @@ class PretendLeadership:
         self.waiting.append(waiter)
 
     def end(self, error: DfsError | None = None) -> None:
-        """End the proof of all who came so far."""
+        """Complete the confirmation for all waiting reads."""
         waiting, self.waiting = self.waiting, []
         for waiter in waiting:
             waiter.ended(None, error)
@@ -48,7 +48,7 @@ class PretendLeadership:
 
 
 class Reads:
-    """A gate, and a state of which reads tell how often it was changed."""
+    """A `ReadIndexQueue` over a fake state that records its version at each read."""
 
     def __init__(self) -> None:
         self.leadership = PretendLeadership()
@@ -61,7 +61,7 @@ class Reads:
         return self.filter.wait(Stat(path, stale_ms), self._read, Deadline.after(seconds))
 
     def ask_shortly(self, header: bytes, wait_s: float = WAIT_S) -> list[Message] | None:
-        """Return the list that will hold the answer; None: it goes the ordinary way."""
+        """Send a read on the fast path; return the list that will hold the reply, or None if the path declines it."""
         answers: list[Message] = []
         way = self.filter.short_way(Stat, self._read, lambda message: not message.stale_ms)
         return answers if way(header, wait_s, answers.append) else None
@@ -83,7 +83,7 @@ def run(test: Callable[[Reads], Any]) -> None:
     asyncio.run(bounded())
 
 
-def test_a_read_is_answered_in_the_step_that_ends_its_proof_and_from_the_state_of_that_moment() -> None:
+def test_read_uses_the_state_at_the_time_of_confirmation() -> None:
     async def test(reads: Reads) -> None:
         answers = [reads.ask("/a"), reads.ask("/b")]
         reads.changes = 1
@@ -96,7 +96,7 @@ def test_a_read_is_answered_in_the_step_that_ends_its_proof_and_from_the_state_o
     run(test)
 
 
-def test_whoever_waits_for_a_proof_that_fails_hears_who_leads_and_the_next_read_seeks_another() -> None:
+def test_failed_confirmation_redirects_waiting_reads_and_next_read_retries() -> None:
     async def test(reads: Reads) -> None:
         waiting = [reads.ask("/a"), reads.ask("/b")]
         reads.leadership.end(NotLeader("m1 does not lead"))
@@ -112,7 +112,7 @@ def test_whoever_waits_for_a_proof_that_fails_hears_who_leads_and_the_next_read_
     run(test)
 
 
-def test_a_read_that_fails_and_a_taker_that_fails_hold_nobody_up() -> None:
+def test_failing_read_or_callback_does_not_block_other_reads() -> None:
     def take_badly(_answer: DirectFuture) -> None:
         raise ZeroDivisionError
 
@@ -130,7 +130,7 @@ def test_a_read_that_fails_and_a_taker_that_fails_hold_nobody_up() -> None:
     run(test)
 
 
-def test_each_read_waits_as_long_as_its_caller_does_and_never_for_ever() -> None:
+def test_read_uses_the_client_deadline_up_to_a_limit() -> None:
     async def test(reads: Reads) -> None:
         asked = ((1.0, 1.0), (3.0, 3.0), (600.0, BARRIER_TIMEOUT_S))
         begun_s = time.monotonic()
@@ -146,7 +146,7 @@ def test_each_read_waits_as_long_as_its_caller_does_and_never_for_ever() -> None
     run(test)
 
 
-def test_a_read_that_allows_an_age_needs_no_proof_where_that_age_is_proved() -> None:
+def test_stale_read_needs_no_confirmation_if_the_state_is_fresh_enough() -> None:
     async def test(reads: Reads) -> None:
         old = reads.ask("/a", stale_ms=60_000)
         assert old.is_known
@@ -155,13 +155,13 @@ def test_a_read_that_allows_an_age_needs_no_proof_where_that_age_is_proved() -> 
         assert not younger.is_known
         reads.leadership.end()
         assert await younger == Done()
-        with pytest.raises(InvalidArgument, match="in the future"):
+        with pytest.raises(InvalidArgument, match="must not be negative"):
             reads.ask("/c", stale_ms=-1).result()
 
     run(test)
 
 
-def test_a_read_that_the_log_refuses_is_answered_at_once() -> None:
+def test_read_rejected_by_the_log_fails_immediately() -> None:
     async def test(reads: Reads) -> None:
         reads.leadership.is_full = True
         with pytest.raises(Overloaded, match="too many reads"):
@@ -171,7 +171,7 @@ def test_a_read_that_the_log_refuses_is_answered_at_once() -> None:
     run(test)
 
 
-def test_the_short_way_gives_the_same_answers_and_counts_them_alike() -> None:
+def test_fast_path_gives_the_same_replies_and_metrics() -> None:
     async def test(reads: Reads) -> None:
         good, gone, bug = (reads.ask_shortly(encode(Stat(path))) for path in ("/a", "/gone", "/bug"))
         reads.changes = 1
@@ -193,7 +193,7 @@ def test_the_short_way_gives_the_same_answers_and_counts_them_alike() -> None:
     run(test)
 
 
-def test_what_allows_an_age_or_cannot_be_read_goes_the_ordinary_way() -> None:
+def test_stale_or_malformed_reads_take_the_slow_path() -> None:
     async def test(reads: Reads) -> None:
         for header in (encode(Stat("/a", 100)), encode(Stat("/a", -1)), b"", b"\x91\x01", b"\x91\xa2\xff\xff"):
             assert reads.ask_shortly(header) is None

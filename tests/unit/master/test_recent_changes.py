@@ -1,4 +1,4 @@
-"""Those who keep names hear of every change of others, or that they missed some."""
+"""Subscribers to the change feed receive every change by other sessions, or a gap notification."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def run(work: Callable[[RecentChanges, Callable[..., Awaitable[m.FollowChangesRe
     asyncio.run(main())
 
 
-def test_changes_of_others_are_told_once_and_own_ones_never() -> None:
+def test_changes_by_other_sessions_are_reported_once_and_own_changes_never() -> None:
     async def work(changes: RecentChanges, ask: Any) -> None:
         first = await ask(0, feed=0)
         assert first.is_gap
@@ -56,7 +56,7 @@ def test_changes_of_others_are_told_once_and_own_ones_never() -> None:
     run(work)
 
 
-def test_who_waits_hears_of_the_next_change_of_somebody_else() -> None:
+def test_long_poll_returns_on_the_next_change_by_another_session() -> None:
     async def work(changes: RecentChanges, ask: Any) -> None:
         last = (await ask(0, feed=0)).last
         waiting = asyncio.ensure_future(ask(last, wait_ms=60_000))
@@ -71,7 +71,7 @@ def test_who_waits_hears_of_the_next_change_of_somebody_else() -> None:
 
 
 @pytest.mark.parametrize("count", [PATHS_MAX + 1, CHANGES_MAX + 1])
-def test_who_missed_too_much_hears_of_a_gap(count: int) -> None:
+def test_subscriber_that_missed_too_much_gets_a_gap(count: int) -> None:
     async def work(changes: RecentChanges, ask: Any) -> None:
         last = (await ask(0, feed=0)).last
         for number in range(count):
@@ -91,7 +91,7 @@ def test_every_mutation_says_what_it_changed() -> None:
     assert changed_paths(m.CommitMany(call, (), (PackedFile("/a", ()), PackedFile("/b", ())), 1)) == ("/a", "/b")
     assert changed_paths(m.CreateSnapshot(call, "/", "s")) == ("/.snapshot/s",)
     assert changed_paths(m.RestoreSnapshot(call, "/", "s")) is None
-    locks = {m.LockFile, m.UnlockFile, m.KeepLocks}  # they change nothing that anybody keeps
+    locks = {m.LockFile, m.UnlockFile, m.KeepLocks}  # they change nothing that clients cache
     assert changed_paths(m.KeepLocks(call, b"")) == ()
     named = {m.Rename, m.Copy, m.Concat, m.CommitMany, m.CommitTogether, m.EmptyTrash, *locks}
     assert all("path" in kind.__struct_fields__ for kind in MUTATIONS - named)

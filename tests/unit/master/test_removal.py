@@ -1,4 +1,4 @@
-"""Are chunk servers taken out of the map without forgetting what only they hold, whatever happens at the same time?"""
+"""Removing a chunk server never drops a last replica, even with concurrent changes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def start() -> tuple[MasterTrio, list[PretendServer]]:
     return trio, servers
 
 
-def test_two_removals_at_once_do_not_forget_both_replicas_of_a_chunk() -> None:
+def test_concurrent_removals_do_not_drop_both_replicas_of_a_chunk() -> None:
     async def test() -> None:
         trio, servers = await start()
         handles = await trio.store("/two", 3 * MIB, replication=2)
@@ -54,25 +54,27 @@ async def begin_tail(trio: MasterTrio, servers: tuple[ServerId, ...]) -> None:
     await trio.leader.leadership.propose_or_raise(BeginTail("/log", 0, 0, handle, servers, MIB))
 
 
-def test_a_tail_on_a_draining_server_ends_so_that_the_draining_can() -> None:
+def test_tail_on_a_draining_server_is_due_for_sealing() -> None:
     async def test() -> None:
         trio, (one, two) = await start()
         await begin_tail(trio, (one.server_id, two.server_id))
         assert trio.leader.tails.due() == []
         await trio.leader.leadership.propose_or_raise(SetServerMode(two.server_id, True, 0))
-        assert [reason for _, reason in trio.leader.tails.due()] == ["a server of its chain is dead, or leaves"]
+        assert [reason for _, reason in trio.leader.tails.due()] == [
+            "a server in its chain is dead, draining or in maintenance"
+        ]
 
     asyncio.run(test())
 
 
-def test_a_forced_removal_gives_up_a_tail_that_nobody_can_seal_and_no_other() -> None:
+def test_forced_removal_discards_only_tails_that_no_server_can_seal() -> None:
     async def test() -> None:
         trio, (one, two) = await start()
         await begin_tail(trio, (one.server_id, two.server_id))
         state, removal = trio.leader.state, trio.leader.administration.removal
         with pytest.raises(Conflict, match="1 open tail"):
             await removal.forget(one.server_id, is_forced=False)
-        with pytest.raises(Conflict, match="1 open tail"):  # the other one lives, and seals it with all there is
+        with pytest.raises(Conflict, match="1 open tail"):  # the other server is alive and can seal all records
             await removal.forget(one.server_id, is_forced=True)
         trio.clock.advance(trio.config.dead_after_s + 1)
         assert await removal.forget(one.server_id, is_forced=True) == (0, 0)

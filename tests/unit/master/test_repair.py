@@ -1,4 +1,4 @@
-"""Does repeated planning heal any cluster: every chunk at its goal, in racks apart, and never one replica too few?"""
+"""Repeated planning heals any cluster: every chunk reaches its goal across racks and is never trimmed below it."""
 
 from __future__ import annotations
 
@@ -64,10 +64,10 @@ def plan(candidates: list[CopyCandidate], server_set: ServerSet, load: CopyLoad 
     return plan_repairs(candidates, server_set, load or CopyLoad(), Random(1).random)[0]
 
 
-# --- judging --------------------------------------------------------------------------------------
+# --- assessment ---------------------------------------------------------------------------------------
 
 
-def test_what_is_missing_depends_on_who_may_come_back() -> None:
+def test_missing_count_depends_on_which_servers_may_return() -> None:
     present, awaited, excused = Availability.PRESENT, Availability.AWAITED, Availability.EXCUSED
     lost, leaving = Availability.LOST, Availability.LEAVING
     for availabilities, goal, missing, urgent, deferred in [
@@ -75,8 +75,8 @@ def test_what_is_missing_depends_on_who_may_come_back() -> None:
         ((present, present, awaited), 3, 0, False, True),
         ((present, present, excused), 3, 0, False, True),
         ((present, present, lost), 3, 1, False, False),
-        ((present, awaited, awaited), 3, 2, True, False),  # one live replica: nobody is awaited
-        ((present, excused, excused), 3, 0, False, True),  # an administrator answers for them
+        ((present, awaited, awaited), 3, 2, True, False),  # one live replica: do not wait for the others
+        ((present, excused, excused), 3, 0, False, True),  # in maintenance: the administrator takes the risk
         ((present, excused, awaited), 3, 1, True, False),
         ((present, present, leaving), 3, 1, False, False),
         ((leaving,), 1, 1, False, False),
@@ -96,7 +96,7 @@ def test_surplus_counts_confirmed_replicas_only() -> None:
     assert judge(servers, 3, ServerSet([*members[:3], unsure])).surplus == 0
 
 
-def test_the_victim_is_of_a_rack_that_has_two_and_then_of_the_fullest_server() -> None:
+def test_trim_prefers_a_rack_with_two_replicas_then_the_fullest_server() -> None:
     server_set = ServerSet([member(1), member(2, rack="x"), member(3, rack="x"), member(4)])
     fills = {server_id(1): 0.9, server_id(2): 0.2, server_id(3): 0.3, server_id(4): 0.1}
     judgement = judge([server_id(number) for number in (1, 2, 3, 4)], 3, server_set)
@@ -120,7 +120,7 @@ def test_a_copy_goes_to_another_rack_and_comes_from_the_least_busy_server() -> N
     assert found.sources == (server_id(2), server_id(1))
 
 
-def test_limits_of_destination_source_and_gentleness_hold() -> None:
+def test_target_source_and_low_priority_limits_hold() -> None:
     pair = ServerSet([member(1), member(2)])
     many = [candidate(number, view(1, goal=2)) for number in range(3 * COPIES_WAITING_MAX)]
     assert len(plan(many, pair)) == COPIES_WAITING_MAX
@@ -145,10 +145,10 @@ def test_limits_of_destination_source_and_gentleness_hold() -> None:
 def test_a_server_without_room_for_the_chunk_is_never_chosen() -> None:
     server_set = ServerSet([member(1), member(2, room=99), member(3, room=100)])
     plans = plan([candidate(number, view(1, goal=2, length=100)) for number in range(3)], server_set)
-    assert [found.target for found in plans] == [server_id(3)], "the room that is promised to copies is gone"
+    assert [found.target for found in plans] == [server_id(3)], "outstanding copies use up the free space"
 
 
-def test_who_failed_before_is_asked_last() -> None:
+def test_servers_that_failed_before_are_tried_last() -> None:
     server_set = ServerSet([member(number) for number in (1, 2, 3, 4)])
     chunk = view(1, 2)
     avoiding = CopyCandidate(
@@ -158,15 +158,15 @@ def test_who_failed_before_is_asked_last() -> None:
         (found,), _ = plan_repairs([avoiding], server_set, CopyLoad(), Random(seed).random)
         assert (found.target, found.sources[0]) == (server_id(4), server_id(2))
     only = ServerSet([member(number) for number in (1, 2, 3)])
-    assert [found.target for found in plan([avoiding], only)] == [server_id(3)], "better than nobody"
+    assert [found.target for found in plan([avoiding], only)] == [server_id(3)], "better than no target"
 
 
-# --- plan, perform, plan … until nothing is left ------------------------------------------------
+# --- plan and execute until nothing is left -----------------------------------------------------------
 
 
 @dataclass
 class Pretended:
-    """A cluster whose copies and deletions are done at once. `chunks`: servers and goal by number."""
+    """A model cluster that executes copies and deletions immediately. `chunks` maps number to (servers, goal)."""
 
     members: dict[int, ServerSnapshot]
     chunks: dict[int, tuple[set[int], int]]
@@ -201,7 +201,7 @@ class Pretended:
         return sum(self.members[server].availability in LIVE for server in self.chunks[number][0])
 
     def turn(self) -> bool:
-        """Plan and perform once; return whether there was something to do."""
+        """Plan and execute one round; return whether there was any work."""
         did = False
         load = CopyLoad()
         for bucket, numbers in sorted(self.buckets().items()):
@@ -236,7 +236,7 @@ class Pretended:
             servers.remove(victim.server_id[0])
             kept = judge(self.view(number).servers, goal, self.server_set()).kept
             assert len(kept) >= goal, "trimmed below its goal"
-            assert len({m.rack for m in kept}) >= min(len(racks), goal), "trimming brought replicas closer together"
+            assert len({m.rack for m in kept}) >= min(len(racks), goal), "trimming reduced the number of racks"
         return bool(numbers)
 
 
@@ -269,7 +269,7 @@ def test_planning_until_nothing_is_left_heals_any_cluster(
     turns = 0
     while cluster.turn():
         turns += 1
-        assert turns < 50, "it does not end"
+        assert turns < 50, "planning does not terminate"
     present = sum(m.availability is Availability.PRESENT for m in members.values())
     racks = {m.rack for m in members.values() if m.availability is Availability.PRESENT}
     for number, (where, goal) in cluster.chunks.items():
@@ -281,7 +281,7 @@ def test_planning_until_nothing_is_left_heals_any_cluster(
             for s in where
             if members[s].availability in (Availability.PRESENT, Availability.AWAITED, Availability.EXCUSED)
         ]
-        assert len(counted) >= min(goal, present), f"chunk {number} on {where} has not its goal of {goal}"
+        assert len(counted) >= min(goal, present), f"chunk {number} on {where} is below its goal of {goal}"
         assert not judgement.surplus
         if len(judgement.kept) >= goal > 1 and len(racks) > 1:
             assert len({m.rack for m in judgement.kept}) > 1, f"chunk {number} is in one rack"
@@ -314,7 +314,7 @@ def test_a_survey_adds_up_to_what_each_chunk_needs() -> None:
     assert survey.stored[server_id(1)] == 10 * (7 + 5 + 100 + 3)
 
 
-def test_chunks_that_no_server_can_take_are_blocked_and_not_walked_for() -> None:
+def test_chunks_without_a_possible_target_are_blocked_and_not_scanned_for() -> None:
     survey = Survey(ServerSet([member(1), member(2)]))
     survey.take(ReplicaSet((server_id(1), server_id(2)), 3, 9, 90))
     assert (survey.waiting, survey.blocked_count) == ([0, 0, 9], 9)

@@ -1,4 +1,4 @@
-"""What chunk servers say to the leader: registration, heartbeats, full reports, and the races between them."""
+"""Chunk server messages to the leader: registration, heartbeats, full reports, and races between them."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ async def started(servers: int = 3, **settings: Any) -> tuple[MasterTrio, list[P
 
 
 async def settle(trio: MasterTrio, server: PretendServer, beats: int = 2) -> None:
-    """Let the leader compare the last report, and the heartbeats pass that it waits for."""
+    """Have the leader compare the last report, and send the heartbeats that it then waits for."""
     await trio.leader.reports.compare_next()
     for _ in range(beats):
         await server.beat()
 
 
 async def stored(trio: MasterTrio, servers: list[PretendServer], path: str, size: int = 1000) -> list[ChunkHandle]:
-    """Store a file, and let the pretended servers hold its replicas."""
+    """Store a file and add its replicas to the fake servers."""
     handles = await trio.store(path, size)
     for handle in handles:
         chunk = trio.leader.state.chunk(handle)
@@ -63,7 +63,7 @@ async def stored(trio: MasterTrio, servers: list[PretendServer], path: str, size
 
 
 def settled(trio: MasterTrio, *, must_report: bool = False) -> HeartbeatReply:
-    """Return the reply that orders nothing."""
+    """Return a heartbeat reply without orders."""
     return HeartbeatReply(False, must_report, copy_rate_max=trio.config.repair_rate, clock_ms=trio.clock.wall_ms())
 
 
@@ -105,7 +105,7 @@ def test_a_heartbeat_of_an_unknown_server_asks_it_to_register() -> None:
     run(test())
 
 
-def test_a_server_that_came_back_while_it_was_being_forgotten_registers_again() -> None:
+def test_server_that_returns_during_its_removal_registers_again() -> None:
     async def test() -> None:
         trio, (server,) = await started(1)
         await trio.leader.leadership.propose_or_raise(ForgetServer(server.server_id))
@@ -130,7 +130,7 @@ def test_a_new_leader_asks_for_registration_and_a_report() -> None:
     run(test())
 
 
-def test_a_restart_at_the_same_address_is_taken_in_at_once_and_reports() -> None:
+def test_restart_at_the_same_address_is_accepted_immediately_and_reports() -> None:
     async def test() -> None:
         trio, (server,) = await started(1)
         server.incarnation = b"second"
@@ -142,13 +142,13 @@ def test_a_restart_at_the_same_address_is_taken_in_at_once_and_reports() -> None
     run(test())
 
 
-def test_a_copied_data_directory_is_refused_with_advice_until_the_first_server_is_silent() -> None:
+def test_copied_data_directory_is_rejected_while_the_original_is_alive() -> None:
     async def test() -> None:
         trio, (server,) = await started(1)
         twin = PretendServer(trio, 1)
         twin.incarnation, twin.address = b"twin", "10.0.9.9:7500"
         trio.clock.advance(1.5)
-        with pytest.raises(InvalidArgument, match=r"alive at 10\.0\.1\.1:7500.*copied"):
+        with pytest.raises(InvalidArgument, match=r"live server at 10\.0\.1\.1:7500.*copied"):
             await twin.register()
         known = trio.leader.state.server(server.server_id)
         assert known is not None
@@ -163,7 +163,7 @@ def test_a_copied_data_directory_is_refused_with_advice_until_the_first_server_i
     run(test())
 
 
-def test_a_copy_that_a_new_leader_hears_first_does_not_stay_in_the_registry_beside_its_original() -> None:
+def test_copy_that_reaches_a_new_leader_first_does_not_displace_the_original() -> None:
     async def test() -> None:
         trio, (server,) = await started(1)
         twin = PretendServer(trio, 1)
@@ -192,7 +192,7 @@ def test_a_copy_that_a_new_leader_hears_first_does_not_stay_in_the_registry_besi
         RegisterServer(ServerId(b"x" * 16), "c1", "nowhere", "r", b"1", 1),
     ],
 )
-def test_nonsense_is_not_registered(nonsense: RegisterServer) -> None:
+def test_invalid_registration_is_rejected(nonsense: RegisterServer) -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         assert isinstance(await trio.refused(nonsense), InvalidArgument)
@@ -204,7 +204,7 @@ def test_nonsense_is_not_registered(nonsense: RegisterServer) -> None:
 # --- heartbeats -----------------------------------------------------------------------------------
 
 
-def test_a_replica_that_came_is_listed_and_one_that_went_is_not() -> None:
+def test_heartbeat_adds_and_removes_replicas_in_the_chunk_map() -> None:
     async def test() -> None:
         trio, servers = await started(4)
         (handle,) = await stored(trio, servers, "/f")
@@ -229,7 +229,7 @@ def test_a_replica_of_a_put_in_progress_is_left_alone() -> None:
     run(test())
 
 
-def test_a_replica_with_other_bytes_is_unlisted_and_ordered_away() -> None:
+def test_mismatched_replica_is_unlisted_and_deleted() -> None:
     async def test() -> None:
         trio, servers = await started(3)
         (handle,) = await stored(trio, servers, "/f")
@@ -240,14 +240,14 @@ def test_a_replica_with_other_bytes_is_unlisted_and_ordered_away() -> None:
     run(test())
 
 
-def test_a_replica_with_other_bytes_stays_while_no_server_that_runs_has_the_right_ones() -> None:
+def test_mismatched_replica_is_kept_while_no_live_server_has_a_valid_one() -> None:
     async def test() -> None:
         trio, servers = await started(3)
         (handle,) = await stored(trio, servers, "/f")
-        trio.group.elect("m2")  # which has not heard the others yet: they may be away for good
+        trio.group.elect("m2")  # it has no heartbeats from the others, which may be gone
         first, second, _ = servers
         await first.register()
-        assert [reply.orders for reply in await first.report()] == [()], "it is as the map says"
+        assert [reply.orders for reply in await first.report()] == [()], "it matches the chunk map"
         first.put(handle, 999, 7)
         assert [reply.orders for reply in await first.report()] == [()]
         assert (await first.beat()).orders == ()
@@ -257,13 +257,13 @@ def test_a_replica_with_other_bytes_stays_while_no_server_that_runs_has_the_righ
     run(test())
 
 
-def test_a_replica_with_other_bytes_does_not_count_as_the_right_one_that_lets_it_go(
+def test_mismatched_replica_does_not_count_as_its_own_valid_replacement(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
         trio, servers = await started(3)
         (handle,) = await stored(trio, servers, "/f")
-        trio.group.elect("m2")  # which has not heard the others yet
+        trio.group.elect("m2")  # it has no heartbeats from the others yet
         first = servers[0]
         await first.register()
         first.put(handle, 999, 7)
@@ -281,14 +281,13 @@ def test_a_replica_with_other_bytes_does_not_count_as_the_right_one_that_lets_it
     run(test())
 
 
-def test_a_good_replica_does_not_go_by_an_old_order_for_a_bad_one() -> None:
+def test_valid_replica_is_not_deleted_by_an_old_order_for_a_bad_one() -> None:
     async def test() -> None:
         trio, servers = await started(3)
         (handle,) = await stored(trio, servers, "/f")
         assert (await servers[0].beat(added=[servers[0].put(handle, 999, 7)])).orders == (DeleteReplica(handle),)
-        trio.clock.advance(
-            RESEND_AFTER_S + 1
-        )  # it deleted that one and fetched a good one: only the last state is told
+        # The server deleted that replica and fetched a valid one; the heartbeat reports only the final state.
+        trio.clock.advance(RESEND_AFTER_S + 1)
         reply = await servers[0].beat(added=[servers[0].put(handle, 1000, 7)])
         assert reply.orders == ()
         assert holders(trio, handle) == {"c1", "c2", "c3"}
@@ -348,20 +347,20 @@ async def rest(trio: MasterTrio, servers: list[PretendServer], seconds: int) -> 
             await server.beat()
 
 
-def test_garbage_is_ordered_away_after_its_grace_until_its_servers_confirm() -> None:
+def test_garbage_deletion_is_ordered_after_the_grace_period_until_confirmed() -> None:
     async def test() -> None:
         trio, servers = await started(3, garbage_grace_s=5.0)
         (handle,) = await stored(trio, servers, "/f")
         await released(trio, "/f")
         duty = garbage_duty(trio)
         await duty.run_once()
-        assert (await servers[0].beat()).orders == (), "readers may still be at work"
+        assert (await servers[0].beat()).orders == (), "clients may still be reading"
         await rest(trio, servers, 6)
         await duty.run_once()
         assert (await servers[0].beat()).orders == (DeleteReplica(handle),)
-        assert (await servers[0].beat()).orders == (), "it has been told"
+        assert (await servers[0].beat()).orders == (), "the order was already sent"
         trio.clock.advance(RESEND_AFTER_S)
-        assert (await servers[0].beat()).orders == (DeleteReplica(handle),), "it did not confirm: again"
+        assert (await servers[0].beat()).orders == (DeleteReplica(handle),), "resent because it was not confirmed"
         for server in servers:
             await server.beat(removed=[handle])
         assert trio.leader.state.space(None).garbage_count == 0
@@ -407,7 +406,7 @@ def test_a_report_lists_what_the_map_did_not_know() -> None:
     run(test())
 
 
-def test_a_report_orders_stale_and_orphaned_replicas_away_and_spares_young_ones() -> None:
+def test_report_deletes_stale_and_orphaned_replicas_but_not_recent_ones() -> None:
     async def test() -> None:
         trio, servers = await started(3, orphan_grace_s=100.0)
         (handle,) = await stored(trio, servers, "/f")
@@ -476,7 +475,7 @@ def test_a_lost_replica_is_unlisted_two_heartbeats_after_the_comparison() -> Non
 
 
 @pytest.mark.parametrize("when", ["before the pages", "between the pages", "after the pages", "after the comparison"])
-def test_a_chunk_published_and_committed_during_a_report_is_not_taken_for_lost(when: str) -> None:
+def test_chunk_written_and_committed_during_a_report_is_not_marked_missing(when: str) -> None:
     async def test() -> None:
         trio, servers = await started(3)
         await stored(trio, servers, "/old", 3 * MIB)
@@ -500,7 +499,7 @@ def test_a_chunk_published_and_committed_during_a_report_is_not_taken_for_lost(w
         await trio.leader.reports.compare_next()
         if when == "after the comparison":
             await publish(is_heard=False)
-        await server.beat()  # collected before the comparison ended, perhaps
+        await server.beat()  # may have been assembled before the comparison ended
         await server.beat(added=[server.replicas[handle]])
         for _ in range(3):
             await server.beat()
@@ -509,7 +508,7 @@ def test_a_chunk_published_and_committed_during_a_report_is_not_taken_for_lost(w
     run(test())
 
 
-def test_a_replica_that_went_during_a_report_is_not_listed_again_by_it() -> None:
+def test_replica_deleted_during_a_report_is_not_relisted_by_it() -> None:
     async def test() -> None:
         trio, servers = await started(3)
         (handle,) = await stored(trio, servers, "/f")
@@ -522,7 +521,7 @@ def test_a_replica_that_went_during_a_report_is_not_listed_again_by_it() -> None
     run(test())
 
 
-def test_a_replica_that_goes_while_its_listing_is_on_its_way_is_not_listed() -> None:
+def test_replica_deleted_while_its_addition_is_in_flight_is_not_listed() -> None:
     async def test() -> None:
         trio, servers = await started(4)
         (handle,) = await stored(trio, servers, "/f")
@@ -531,7 +530,7 @@ def test_a_replica_that_goes_while_its_listing_is_on_its_way_is_not_listed() -> 
         trio.logs["m1"].hold()
         listing = asyncio.create_task(fourth.beat(added=[fourth.put(handle, 1000, 7)]))
         await asyncio.sleep(0)
-        await asyncio.wait_for(fourth.beat(removed=[handle]), 5)  # an old leader's order, carried out late
+        await asyncio.wait_for(fourth.beat(removed=[handle]), 5)  # a previous leader's order, executed late
         trio.logs["m1"].release()
         await listing
         assert holders(trio, handle) == before
@@ -577,7 +576,7 @@ def test_a_report_that_begins_during_a_comparison_replaces_the_older_one(monkeyp
         comparison = asyncio.create_task(trio.leader.reports.compare_next())
         for _ in range(3):
             await asyncio.sleep(0)
-        assert not comparison.done(), "it gives way to other work"
+        assert not comparison.done(), "it yields to the event loop"
         server.replicas.update(held)
         await server.report(page_size=3)
         await comparison
@@ -626,14 +625,14 @@ def test_a_report_that_stalls_is_asked_for_again() -> None:
         server.incarnation = b"next"
         await server.register()
         await trio.ask(server.pages(page_size=1)[0])
-        assert not (await server.beat()).must_report, "it is on its way"
+        assert not (await server.beat()).must_report, "a report is in progress"
         trio.clock.advance(31)
         assert (await server.beat()).must_report
 
     run(test())
 
 
-def test_reports_of_strangers_are_refused() -> None:
+def test_reports_from_unregistered_servers_are_rejected() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         server = PretendServer(trio, 1)

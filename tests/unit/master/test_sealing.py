@@ -1,4 +1,4 @@
-"""Does the length of a seal cover what was acknowledged, and does it keep as many replicas as it can?"""
+"""The seal length covers all acknowledged records and keeps as many replicas as possible."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_plans_take_the_length_that_keeps_most_replicas(answers: list[FenceTailR
 
 
 def test_every_plan_covers_what_all_servers_have() -> None:
-    """What was acknowledged is on all servers, published or not: no plan may be shorter than the shortest of them."""
+    """Acknowledged records are on all servers, so no plan may be shorter than the shortest replica."""
     kinds = [
         answer
         for length in range(4)
@@ -50,5 +50,5 @@ def test_every_plan_covers_what_all_servers_have() -> None:
             plan = plan_seal(taken)
             assert plan is not None
             assert plan.length >= acknowledged
-            assert plan.servers, "somebody can publish it"
+            assert plan.servers, "some server can publish it"
             assert all(taken[index].length >= plan.length for index in plan.servers)

@@ -1,4 +1,4 @@
-"""The master's answers to clients: every verb and refusal, leadership, and calls whose outcome is unknown."""
+"""The master's replies to clients: each request and error, leader changes, and calls with an unknown outcome."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_every_master_answers_ping_and_its_status() -> None:
     run(test())
 
 
-def test_a_follower_names_the_leader_for_every_other_message() -> None:
+def test_follower_redirects_every_other_message_to_the_leader() -> None:
     async def test() -> None:
         trio, _ = await started(0)
         requests: list[Message] = [
@@ -138,7 +138,7 @@ def test_without_a_leader_the_error_says_how_many_masters_are_needed_and_which_e
     run(test())
 
 
-def test_a_message_for_others_is_a_protocol_error() -> None:
+def test_unexpected_message_type_is_a_protocol_error() -> None:
     async def test() -> None:
         trio, _ = await started(0)
         assert isinstance(await trio.refused(Done()), ProtocolError)
@@ -244,7 +244,9 @@ def test_a_lost_reply_is_an_unknown_outcome_and_the_resent_call_happens_once() -
         error = await trio.refused(request)
         assert isinstance(error, OutcomeUnknown)
         assert error.retry is Retry.UNKNOWN
-        assert (await trio.expect(StatReply, request)).status.path == "/d", "its own work is not `already exists`"
+        assert (await trio.expect(StatReply, request)).status.path == "/d", (
+            "the retry must not fail with `already exists`"
+        )
 
     run(test())
 
@@ -270,7 +272,7 @@ def test_a_leader_change_in_the_middle_of_a_call_leaves_its_outcome_unknown() ->
         pending = asyncio.create_task(trio.refused(request, to="m1"))
         for _ in range(10):
             await asyncio.sleep(0)
-        assert trio.logs["m1"].proposals == 2, "it is on its way"
+        assert trio.logs["m1"].proposals == 2, "the proposal is in flight"
         trio.group.elect("m2")
         assert isinstance(await pending, OutcomeUnknown)
         assert isinstance(await trio.refused(request, to="m1"), NotLeader)
@@ -328,7 +330,7 @@ def test_locate_gives_every_extent_with_its_replicas_and_a_read_token() -> None:
     run(test())
 
 
-def test_readers_of_a_chunk_get_one_token_for_a_while_and_never_one_that_ends_soon() -> None:
+def test_read_tokens_are_shared_for_a_while_and_never_near_expiry() -> None:
     async def test() -> None:
         trio, _ = await started()
         await trio.store("/f")
@@ -344,7 +346,7 @@ def test_readers_of_a_chunk_get_one_token_for_a_while_and_never_one_that_ends_so
     run(test())
 
 
-def test_locate_turns_the_replicas_so_that_readers_spread() -> None:
+def test_locate_rotates_replicas_to_spread_reads() -> None:
     async def test() -> None:
         trio, _ = await started(3)
         await trio.store("/f")
@@ -386,7 +388,7 @@ def test_a_chunk_that_lost_all_replicas_is_located_with_none() -> None:
     run(test())
 
 
-def test_a_new_leader_locates_before_it_heard_any_chunk_server() -> None:
+def test_new_leader_locates_before_any_heartbeat() -> None:
     async def test() -> None:
         trio, _ = await started(3)
         await trio.store("/f")
@@ -449,7 +451,7 @@ def test_with_fewer_servers_than_the_goal_chains_are_shorter() -> None:
     run(test())
 
 
-def test_no_single_copy_is_taken_while_one_of_two_servers_is_away() -> None:
+def test_no_single_replica_write_while_one_of_two_servers_is_down() -> None:
     async def test() -> None:
         trio, servers = await started(2, replicas_min=0)
         for _ in range(20):
@@ -468,7 +470,7 @@ def test_no_single_copy_is_taken_while_one_of_two_servers_is_away() -> None:
     run(test())
 
 
-def test_a_cluster_of_one_server_needs_one_copy_also_when_its_disk_was_replaced() -> None:
+def test_single_server_cluster_needs_one_replica_even_after_disk_replacement() -> None:
     async def test() -> None:
         trio, (server,) = await started(1, replicas_min=0)
         assert len((await trio.expect(AllocateReply, Allocate(1))).chunks[0].chain) == 1
@@ -493,13 +495,13 @@ def test_too_few_servers_are_an_error_that_names_each_and_its_reason() -> None:
         assert isinstance(error, NotEnoughServers)
         assert error.retry is Retry.SAME
         assert "1 of 4 chunk servers" in error.message
-        assert "3 are wanted and at least 2 needed" in error.message
-        assert "c1 (10.0.1.1:7500) is dead: silent for 20 s" in error.message
+        assert "at least 2 must (replication 3)" in error.message
+        assert "c1 (10.0.1.1:7500) is dead: no heartbeat for 20 s" in error.message
         assert "c2 (10.0.1.2:7500) is full" in error.message
-        assert "c3 (10.0.1.3:7500) just failed this client" in error.message
+        assert "c3 (10.0.1.3:7500) was excluded by the client after a failure" in error.message
         assert "c4" not in error.message
         single = await trio.expect(AllocateReply, Allocate(1, 1, (servers[2].server_id,)))
-        assert len(single.chunks[0].chain) == 1, "who asks for one replica needs no more"
+        assert len(single.chunks[0].chain) == 1, "replication 1 needs only one server"
 
     run(test())
 
@@ -509,18 +511,18 @@ def test_without_any_server_the_error_says_so() -> None:
         trio, _ = await started(0)
         error = await trio.refused(Allocate(1))
         assert isinstance(error, NotEnoughServers)
-        assert "no chunk server ever registered" in error.message
+        assert "no chunk server has registered" in error.message
 
     run(test())
 
 
-def test_a_new_leader_does_not_write_short_chains_because_it_has_not_heard_the_others_yet() -> None:
+def test_new_leader_allocates_no_short_chains_before_first_heartbeats() -> None:
     async def test() -> None:
         trio, servers = await started(3)
         trio.group.elect("m2")
         error = await trio.refused(Allocate(1))
         assert isinstance(error, NotEnoughServers)
-        assert "has not been heard by this leader yet" in error.message
+        assert "has not sent this leader a heartbeat yet" in error.message
         await servers[0].join()
         assert isinstance(await trio.refused(Allocate(1)), NotEnoughServers)
         await servers[1].join()
@@ -530,7 +532,7 @@ def test_a_new_leader_does_not_write_short_chains_because_it_has_not_heard_the_o
         await servers[0].join()
         trio.clock.advance(4)
         await servers[0].beat()
-        assert len((await trio.expect(AllocateReply, Allocate(1))).chunks[0].chain) == 1, "the others had their time"
+        assert len((await trio.expect(AllocateReply, Allocate(1))).chunks[0].chain) == 1, "the wait is over"
 
     run(test())
 
@@ -568,7 +570,7 @@ def test_allocations_follow_racks() -> None:
 # --- status ---------------------------------------------------------------------------------------
 
 
-def test_a_server_whose_disks_were_replaced_is_told_once() -> None:
+def test_server_with_replaced_disks_is_listed_once() -> None:
     async def test() -> None:
         trio, servers = await started(3)
         await trio.store("/f", 1000)
@@ -609,7 +611,7 @@ def test_cluster_status_shows_servers_space_and_what_is_missing() -> None:
     run(test())
 
 
-def test_a_small_file_that_comes_while_an_older_client_asks_is_not_told_without_replicas() -> None:
+def test_older_client_never_gets_a_concurrently_committed_inline_chunk() -> None:
     async def test() -> None:
         trio, _ = await started(0)
         await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
@@ -622,7 +624,7 @@ def test_a_small_file_that_comes_while_an_older_client_asks_is_not_told_without_
         await asyncio.sleep(0)
         trio.logs["m1"].release()
         assert isinstance(await coming, StatReply)
-        assert isinstance(await asked, NotEnoughServers), "it is to be stored on chunk servers, of which there are none"
+        assert isinstance(await asked, NotEnoughServers), "the chunk must move to a chunk server, and there is none"
         way = trio.leader.short_ways[Locate.type_code]
         assert not way(encode(Locate("/f")), 1.0, lambda _: None)
 

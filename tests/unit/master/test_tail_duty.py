@@ -1,4 +1,4 @@
-"""Does every tail that ended get its turn to be sealed, however many others cannot be reached?"""
+"""Every tail that is due gets sealed, however many other tails are unreachable."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SERVERS = (ServerId(b"s" * 16),)
 
 
 class Coordinator:
-    """Tails that ended: the first LOST of them are on servers that never answer."""
+    """A fake coordinator with tails due for sealing. The first `LOST` of them are on unreachable servers."""
 
     def __init__(self) -> None:
         self.tails = [TailRecord(f"/{n}", ChunkHandle(b"%016d" % n), SERVERS, 0, 0) for n in range(LOST + 1)]
@@ -29,11 +29,11 @@ class Coordinator:
     async def seal(self, path: str, _handle: ChunkHandle) -> None:
         self.asked.append(path)
         if int(path[1:]) < LOST:
-            raise NotEnoughServers("nobody answers")
+            raise NotEnoughServers("no server replies")
         self.tails = [tail for tail in self.tails if tail.path != path]
 
     async def take_left_out(self) -> None:
-        """None was."""
+        """Do nothing: no server missed a seal."""
 
 
 def test_tails_that_cannot_be_reached_do_not_keep_the_others_waiting() -> None:
@@ -45,9 +45,9 @@ def test_tails_that_cannot_be_reached_do_not_keep_the_others_waiting() -> None:
             await duty.run_once()
 
     asyncio.run(turns(3))
-    assert len(coordinator.tails) == LOST, "sealed within three turns"
+    assert len(coordinator.tails) == LOST, "sealed within three runs"
     assert len(coordinator.asked) <= 3 * SEALS_PER_TURN
     asyncio.run(turns(3))
     assert all(coordinator.asked.count(f"/{number}") >= 2 for number in range(LOST)), (
-        "the others are tried again and again"
+        "the unreachable tails keep being retried"
     )

@@ -1,4 +1,4 @@
-"""What becomes of graces and limits after the time of day was far ahead for a while, and the masters believed it?"""
+"""Grace periods and limits still work after the masters accepted a wall-clock time far in the future."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def run(test: Coroutine[Any, Any, None]) -> None:
 
 
 class Scene:
-    """Masters that were told a wrong time, and one chunk server."""
+    """Masters whose state clock was pushed far ahead, and one chunk server."""
 
     def __init__(self, **settings: Any) -> None:
         self.trio = MasterTrio(**settings)
@@ -59,15 +59,15 @@ class Scene:
             await duty.run_once()
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> None:
-        """Let time pass, with heartbeats and duties, until something is so."""
+        """Advance time, with heartbeats and background tasks, until `condition()` is true."""
         for _ in range(int(seconds / STEP_S)):
             await self.turn()
             if condition():
                 return
-        pytest.fail(f"not so after {seconds} s")
+        pytest.fail(f"condition not met after {seconds} s")
 
 
-def test_space_comes_back_though_the_time_of_day_was_once_ahead() -> None:
+def test_space_is_reclaimed_after_the_clock_was_ahead() -> None:
     async def test() -> None:
         scene = await Scene(trash_keep_s=3600.0).start()
         for number, skip_trash in enumerate((True, False)):
@@ -80,7 +80,7 @@ def test_space_comes_back_though_the_time_of_day_was_once_ahead() -> None:
     run(test())
 
 
-def test_interrupted_puts_are_given_up_though_the_time_of_day_was_once_ahead() -> None:
+def test_interrupted_puts_expire_after_the_clock_was_ahead() -> None:
     async def test() -> None:
         scene = await Scene().start()
         place = await scene.trio.expect(AllocateReply, Allocate(1, 1, is_kept=True))
@@ -90,7 +90,7 @@ def test_interrupted_puts_are_given_up_though_the_time_of_day_was_once_ahead() -
     run(test())
 
 
-def test_clients_are_not_turned_away_for_ever_though_the_time_of_day_was_once_ahead(
+def test_sessions_expire_after_the_clock_was_ahead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:

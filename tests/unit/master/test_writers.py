@@ -1,4 +1,4 @@
-"""Is the space of puts that will never end given back soon, and never that of one that can still end?"""
+"""The space of puts that can never commit is reclaimed quickly, and that of live puts never is."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def run(test: Coroutine[Any, Any, None]) -> None:
 
 
 class Scene:
-    """Masters, one chunk server, and the duty of whichever master leads."""
+    """Masters, one chunk server, and the current leader's writer expiry task."""
 
     def __init__(self) -> None:
         self.trio = MasterTrio()
@@ -56,7 +56,7 @@ class Scene:
         await self._duties[service.name].run_once()
 
     async def wait(self, seconds: float, *, keeping: ChunkHandle | None = None) -> None:
-        """Let time pass in the turns of the duty; somebody may speak for a put meanwhile."""
+        """Advance time and run the task, sending keepalives for the put of `keeping` if given."""
         for number in range(round(seconds / TURN_S)):
             self.trio.clock.advance(TURN_S)
             await self._beat()
@@ -90,7 +90,7 @@ class Scene:
         return space.unclaimed_count, space.unclaimed_stored_size
 
 
-def test_an_abandoned_put_is_deleted_at_once_and_can_never_be_committed() -> None:
+def test_abandoned_put_is_deleted_immediately_and_cannot_be_committed() -> None:
     async def test() -> None:
         scene = await Scene().start()
         (first,) = await scene.written()
@@ -111,7 +111,7 @@ def test_an_abandoned_put_is_deleted_at_once_and_can_never_be_committed() -> Non
     run(test())
 
 
-def test_a_silent_writer_is_given_up_and_one_that_speaks_is_not() -> None:
+def test_only_writers_without_keepalives_expire() -> None:
     async def test() -> None:
         scene = await Scene().start()
         (killed,), (first,) = await scene.written(), await scene.written()
@@ -128,7 +128,7 @@ def test_a_silent_writer_is_given_up_and_one_that_speaks_is_not() -> None:
     run(test())
 
 
-def test_an_idle_cluster_gives_up_the_silent_too_and_then_rests() -> None:
+def test_idle_cluster_expires_writers_and_then_stops_proposing() -> None:
     async def test() -> None:
         scene = await Scene().start()
         await scene.wait(KEEP_WITHIN_S)
@@ -144,21 +144,23 @@ def test_an_idle_cluster_gives_up_the_silent_too_and_then_rests() -> None:
     run(test())
 
 
-def test_a_cluster_that_is_full_of_puts_without_an_end_says_that_their_space_comes_back() -> None:
+def test_cluster_full_of_uncommitted_chunks_says_the_space_will_be_reclaimed() -> None:
     async def test() -> None:
         scene = await Scene().start()
         (first,) = await scene.written()
         scene.server.free = 0
         await scene.server.beat()
-        assert "1 chunks with 1000 bytes are in no file yet" in (await scene.trio.refused(Allocate(1))).message
+        assert (
+            "1 chunks (1000 bytes) are not committed to any file yet" in (await scene.trio.refused(Allocate(1))).message
+        )
         await scene.trio.ask(AbandonWrites(first))
         await scene.server.beat(removed=[first])
-        assert "in no file" not in (await scene.trio.refused(Allocate(1))).message
+        assert "not committed to any file" not in (await scene.trio.refused(Allocate(1))).message
 
     run(test())
 
 
-def test_a_new_leader_gives_nobody_up_before_it_has_listened_for_as_long() -> None:
+def test_new_leader_expires_no_writer_before_a_full_timeout() -> None:
     async def test() -> None:
         scene = await Scene().start()
         (first,) = await scene.written()
@@ -167,14 +169,14 @@ def test_a_new_leader_gives_nobody_up_before_it_has_listened_for_as_long() -> No
         await scene.server.join()
         await scene.wait(KEEP_WITHIN_S - 2 * TURN_S)
         assert await scene.ordered_away() == set()
-        assert scene.shown() == (1, 1000), "full reports tell a new leader of it"
+        assert scene.shown() == (1, 1000), "the new leader learns of it from full reports"
         await scene.wait(4 * TURN_S)
-        assert await scene.ordered_away() == {first}, "now it was silent"
+        assert await scene.ordered_away() == {first}, "a full timeout has now passed"
 
     run(test())
 
 
-def test_a_master_that_stood_still_blames_nobody_for_it() -> None:
+def test_paused_master_expires_no_writer() -> None:
     async def test() -> None:
         scene = await Scene().start()
         await scene.wait(KEEP_WITHIN_S)
@@ -187,7 +189,7 @@ def test_a_master_that_stood_still_blames_nobody_for_it() -> None:
     run(test())
 
 
-def test_a_leap_of_the_time_of_day_gives_nobody_up() -> None:
+def test_wall_clock_jump_expires_no_writer() -> None:
     async def test() -> None:
         scene = await Scene().start()
         await scene.wait(KEEP_WITHIN_S)
@@ -211,14 +213,14 @@ def test_chunks_without_a_writer_keep_the_old_grace(level: int, is_kept: bool) -
         await scene.wait(2 * KEEP_WITHIN_S)
         assert await scene.ordered_away() == set()
         (second,) = await scene.written(first=first)
-        assert scene.trio.leader.state.writer_of(second) is None, "a put is of one kind"
+        assert scene.trio.leader.state.writer_of(second) is None, "all chunks of a put use the same kind of handle"
         await scene.trio.ask(scene.commit(first, second))
 
     run(test())
 
 
 @pytest.mark.parametrize("handle", [b"", b"short", b"?" * 16, b"?" * 99])
-def test_puts_that_nobody_knows_are_nobody_s_trouble(handle: bytes) -> None:
+def test_unknown_puts_are_ignored(handle: bytes) -> None:
     async def test() -> None:
         scene = await Scene().start()
         (other,) = await scene.written()
@@ -230,7 +232,7 @@ def test_puts_that_nobody_knows_are_nobody_s_trouble(handle: bytes) -> None:
     run(test())
 
 
-def test_masses_of_given_up_chunks_go_and_those_of_another_life_stay() -> None:
+def test_many_abandoned_chunks_are_deleted_but_foreign_ones_are_kept() -> None:
     async def test() -> None:
         scene = await Scene().start()
         state, mine = scene.trio.leader.state, []
@@ -247,7 +249,7 @@ def test_masses_of_given_up_chunks_go_and_those_of_another_life_stay() -> None:
     run(test())
 
 
-def test_no_more_writers_are_heard_than_a_command_can_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tracked_writers_are_limited_to_what_one_command_can_list(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         scene = await Scene().start()
         monkeypatch.setattr(writers, "WRITERS_MAX", 1)
@@ -268,7 +270,7 @@ STEPS = st.lists(st.tuples(TIMES, SOME, SOME), max_size=12)
 
 @settings(max_examples=25)
 @given(STEPS)
-def test_what_was_given_up_once_stays_so(steps: list[tuple[int, list[int], list[int]]]) -> None:
+def test_abandoned_writes_stay_abandoned(steps: list[tuple[int, list[int], list[int]]]) -> None:
     table, now_ms = WriterTable(), 0
     table.life = 1
     handles = [new_writers_handle(at_ms, writer, 1, 0) for at_ms in range(500) for writer in range(1, 4)]
