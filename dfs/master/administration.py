@@ -14,10 +14,10 @@ from dfs.formatting import shell_quote
 from dfs.ids import ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.healing.balance import plan_balance
-from dfs.master.healing.duties import Removal
 from dfs.master.healing.monitor import ReplicationMonitor
-from dfs.master.healing.servers import NEVER_HEARD_S, Availability, ClusterView, Liveness, ServerSet
+from dfs.master.healing.servers import NEVER_SEEN_S, Availability, ClusterView, Liveness, ServerSet
 from dfs.master.healing.status import balance_status, seconds, server_mode
+from dfs.master.healing.tasks import Removal
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
@@ -52,24 +52,24 @@ class ServerAdministration:
         """Start, plan or cancel the draining of a chunk server. The request is idempotent."""
         await self._leadership.barrier(context.deadline)
         server = self._find(message.name)
-        server_set = self._heard_servers()
+        server_set = self._known_servers()
         left = [member for member in server_set if member.room > 0 and member.server_id != server.server_id]
         count, size = self._to_copy(server.server_id, server_set)
         if not message.is_cancel and not server.is_leaving:
-            self._refuse_too_few(server, len(left))
-            self._refuse_too_full(server, size, sum(member.free for member in left))
+            self._check_enough_servers(server, len(left))
+            self._check_enough_space(server, size, sum(member.free for member in left))
         if not message.is_plan and server.is_leaving == message.is_cancel:
             await self._leadership.propose_or_raise(
                 SetServerMode(server.server_id, not message.is_cancel, server.maintenance_until_ms)
             )
             event = "draining_cancelled" if message.is_cancel else "draining_begins"
             log.info(event, server=server.name, chunks=count, size=size, asked_by=context.peer)
-        survey = await self._monitor.look()
+        survey = await self._monitor.refresh()
         mode = server_mode(self._state, self._find(id_text(server.server_id)), survey, self._wall_ms())
         eta_s = seconds(size, self._config.repair_rate * len(left))
         return m.DecommissionServerReply(server.name, mode, count, size, len(left), eta_s)
 
-    def _heard_servers(self) -> ServerSet:
+    def _known_servers(self) -> ServerSet:
         """Return a snapshot of all servers; raise `Overloaded` while a new leader does not know which are alive."""
         server_set = self._monitor.server_set()
         if not server_set.is_complete:
@@ -89,7 +89,7 @@ class ServerAdministration:
                 count, size = count + row.count, size + row.size
         return count, size
 
-    def _refuse_too_few(self, server: RegisteredServer, left: int) -> None:
+    def _check_enough_servers(self, server: RegisteredServer, left: int) -> None:
         """Raise `Conflict` if too few servers would remain for a replication goal that can be met now."""
         present = left + 1
         goals = [row.goal for row in self._state.chunks.sets_on(server.server_id) if row.goal <= present]
@@ -101,7 +101,7 @@ class ServerAdministration:
             )
 
     @staticmethod
-    def _refuse_too_full(server: RegisteredServer, size: int, free: int) -> None:
+    def _check_enough_space(server: RegisteredServer, size: int, free: int) -> None:
         if size > free:
             raise Conflict(
                 f"cannot drain chunk server {server.name}: {size} bytes must be moved, but the other servers have "
@@ -117,7 +117,7 @@ class ServerAdministration:
         await self._leadership.barrier(context.deadline)
         server = self._find(message.name)
         if message.duration_s:
-            self._heard_servers()  # the reply counts the chunks that will have no other live replica
+            self._known_servers()  # the reply counts the chunks that will have no other live replica
         until_ms = self._wall_ms() + round(message.duration_s * 1000) if message.duration_s else 0
         await self._leadership.propose_or_raise(SetServerMode(server.server_id, server.is_leaving, until_ms))
         log.info("maintenance_set", server=server.name, until_ms=until_ms, asked_by=context.peer)
@@ -135,7 +135,7 @@ class ServerAdministration:
         server = dead[0] if len(dead) == 1 else self._find(message.name)
         if not self._is_dead(server, now_s):
             age_s = self._view.age_s(server.server_id, now_s)
-            if age_s == NEVER_HEARD_S:
+            if age_s == NEVER_SEEN_S:
                 raise Overloaded(
                     f"the new leader does not yet know whether chunk server {server.name} is running; retry in at "
                     f"most {self._config.dead_after_s:g} s"
@@ -164,13 +164,13 @@ class ServerAdministration:
             raise InvalidArgument(f"balance threshold must be greater than 0 and at most 1, got {message.threshold:g}")
         await self._leadership.barrier(context.deadline)
         if message.action != "stop":
-            self._heard_servers()
+            self._known_servers()
         threshold_ppm = max(1, round(message.threshold * 1_000_000))
         if message.action != "plan":
             mode = BALANCE_ASKED if message.action == "start" else BALANCE_STOPPED
             await self._leadership.propose_or_raise(SetBalance(mode, threshold_ppm if mode == BALANCE_ASKED else 0))
             log.info("balance_set", action=message.action, threshold=message.threshold, asked_by=context.peer)
-        await self._monitor.look()
+        await self._monitor.refresh()
         flows = plan_balance(self._monitor.fills(), message.threshold)
         moves = tuple(
             PlannedMove(self._name(flow.source), self._name(flow.target), flow.size)

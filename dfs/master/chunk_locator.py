@@ -16,7 +16,7 @@ from dfs.errors import InvalidArgument, NotEnoughServers, Unsupported
 from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_mark, new_writers_handle
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
-from dfs.master.healing.servers import ClusterView, Liveness, replaced_ones, why_no_chunk
+from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, why_ineligible
 from dfs.master.raft_state import MasterState
 from dfs.master.state.extents import HOLE
 from dfs.master.state.inline import MEMORY_MAX
@@ -28,7 +28,7 @@ from dfs.net import parts
 from dfs.net.auth import TOKENS_REMEMBERED, ClusterKey, Rights, sign_token
 
 LOCATE_MANY_EXTENTS_MAX = 4_000  # per LocateManyReply; takes the master about 20 ms
-CONTENT_TOLD_MAX = 512 * 1024  # a reply ends after this many bytes of inline chunks; the next page has the rest
+INLINE_REPLY_SIZE_MAX = 512 * 1024  # a reply ends after this many bytes of inline chunks; the next page has the rest
 INLINE_SIZE_MAX = 4096  # largest chunk, in bytes, that a client may send inside its commit
 INLINE_OFFERED_MAX = MEMORY_MAX * 3 // 4  # above this memory use, clients are told not to send inline chunks
 COMMIT_MARGIN = 0.9  # fraction of orphan_grace offered to writers; the rest covers clock skew, retries and rounding
@@ -66,10 +66,10 @@ class ServerTable:
         """Return the table indexes of `servers`, skipping any that are not registered."""
         return tuple(index for server_id in servers if (index := self.index(server_id)) is not None)
 
-    def in_read_order(self, servers: Collection[ServerId], turn: int) -> tuple[int, ...]:
-        """Return the indexes of `servers`, healthiest first; `turn` rotates servers of equal rank to spread reads."""
+    def in_read_order(self, servers: Collection[ServerId], rotation: int) -> tuple[int, ...]:
+        """Return the indexes of `servers`, healthiest first. `rotation` spreads reads over equal servers."""
         found = self.indexes(servers)
-        start = turn % len(found) if found else 0
+        start = rotation % len(found) if found else 0
         return tuple(sorted(found[start:] + found[:start], key=self._ranks.__getitem__))
 
     def infos(self) -> tuple[parts.ServerInfo, ...]:
@@ -83,13 +83,21 @@ def server_info(server: RegisteredServer, *, is_alive: bool) -> parts.ServerInfo
 def _located_file(
     path: str, node: Node, extents: tuple[parts.NewExtent, ...], *, is_partial: bool
 ) -> parts.LocatedFile:
-    its = node.attributes
-    rest = its.mode, its.uid, its.gid, node.mtime_us, its.link
+    attributes = node.attributes
+    rest = attributes.mode, attributes.uid, attributes.gid, node.mtime_us, attributes.link
     if isinstance(node, Directory):
         return parts.LocatedFile(path, parts.Kind.DIRECTORY, node.size, node.mtime_ms, 0, 0, (), False, *rest)
-    is_partial |= not its.is_regular  # older clients then fetch the target of the symlink
+    is_partial |= not attributes.is_regular  # older clients then fetch the target of the symlink
     return parts.LocatedFile(
-        path, parts.Kind.FILE, node.size, node.mtime_ms, node.version, its.replication, extents, is_partial, *rest
+        path,
+        parts.Kind.FILE,
+        node.size,
+        node.mtime_ms,
+        node.version,
+        attributes.replication,
+        extents,
+        is_partial,
+        *rest,
     )
 
 
@@ -113,7 +121,7 @@ class ChunkLocator:
     ) -> None:
         self._config, self._state, self._view = config, state, view
         self._key, self._clock, self._rng = key, clock, rng
-        self._turn = 0
+        self._rotation = 0
         self._number = new_mark()  # sequence number of the last chunk; the random start differs between masters
         self._read_token = lru_cache(TOKENS_REMEMBERED)(
             lambda handle, expires_ms: sign_token(key, handle, Rights.READ, expires_ms)
@@ -132,7 +140,7 @@ class ChunkLocator:
         step_ms = round(self._config.token_lifetime_s * 1000) // READ_TOKEN_STEPS + 1
         return self._expiry_ms() // step_ms * step_ms
 
-    def locate(self, message: m.Locate, *, hears_servers: bool = True) -> m.LocateReply:
+    def locate(self, message: m.Locate, *, has_heartbeats: bool = True) -> m.LocateReply:
         """Return one page of a file's extents with their replica locations and READ tokens.
 
         `has_heartbeats` is false on a follower, which receives no heartbeats and so presumes every server alive.
@@ -142,12 +150,12 @@ class ChunkLocator:
                 f"extent index and version must not be negative, got {message.first_extent} and {message.version}"
             )
         found = self._state.extents(message.path, message.first_extent, m.LOCATE_EXTENTS_MAX, message.version)
-        table = ServerTable(self._state, self._view if hears_servers else None, self._clock.monotonic())
+        table = ServerTable(self._state, self._view if has_heartbeats else None, self._clock.monotonic())
         expires_ms = self._read_expiry_ms()
         extents: list[parts.LocatedExtent] = []
-        told = 0
+        inline_size = 0
         for extent in found.extents:
-            if told >= CONTENT_TOLD_MAX:
+            if inline_size >= INLINE_REPLY_SIZE_MAX:
                 break
             handle = extent.handle
             if handle == HOLE:
@@ -165,7 +173,7 @@ class ChunkLocator:
                 chunk.content,
             )
             extents.append(located)
-            told += len(chunk.content)
+            inline_size += len(chunk.content)
         tail = self._state.tails.at(message.path)
         tails = () if tail is None else (self.located_tail(tail, table, Rights.READ, expires_ms),)
         has_more = found.has_more or len(extents) < len(found.extents)
@@ -175,39 +183,39 @@ class ChunkLocator:
         token = sign_token(self._key, tail.handle, rights, expires_ms)
         return parts.LocatedTail(tail.handle, self._state.stat(tail.path).size, token, table.indexes(tail.servers))
 
-    def locate_many(self, message: m.LocateMany, *, hears_servers: bool = True) -> m.LocateManyReply:
+    def locate_many(self, message: m.LocateMany, *, has_heartbeats: bool = True) -> m.LocateManyReply:
         """Return one page of the files below a directory. A chunk shared by several files is listed once."""
         if not 1 <= message.limit <= m.LOCATE_FILES_MAX:
             raise InvalidArgument(f"limit must be between 1 and {m.LOCATE_FILES_MAX} files, got {message.limit}")
         found = self._state.content_below(message.path, message.after)
-        return self._located(found, message.limit, hears_servers=hears_servers)
+        return self._located(found, message.limit, has_heartbeats=has_heartbeats)
 
-    def locate_files(self, message: m.LocateFiles, *, hears_servers: bool = True) -> m.LocateManyReply:
+    def locate_files(self, message: m.LocateFiles, *, has_heartbeats: bool = True) -> m.LocateManyReply:
         """Return the locations of the given files, in the same format as `locate_many`."""
         if not 1 <= len(message.paths) <= m.LOCATE_FILES_MAX:
             raise InvalidArgument(
                 f"a request must name between 1 and {m.LOCATE_FILES_MAX} files, got {len(message.paths)}"
             )
         found = self._state.contents(message.paths)
-        return self._located(found, m.LOCATE_FILES_MAX, hears_servers=hears_servers)
+        return self._located(found, m.LOCATE_FILES_MAX, has_heartbeats=has_heartbeats)
 
     def _located(
-        self, found: Iterable[tuple[str, Node, tuple[Extent, ...] | None]], limit: int, *, hears_servers: bool
+        self, found: Iterable[tuple[str, Node, tuple[Extent, ...] | None]], limit: int, *, has_heartbeats: bool
     ) -> m.LocateManyReply:
-        table = ServerTable(self._state, self._view if hears_servers else None, self._clock.monotonic())
+        table = ServerTable(self._state, self._view if has_heartbeats else None, self._clock.monotonic())
         expires_ms = self._read_expiry_ms()
         chunks: dict[ChunkHandle, tuple[int, parts.LocatedChunk]] = {}
         files: list[parts.LocatedFile] = []
-        extent_count, told, has_more = 0, 0, False
+        extent_count, inline_size, has_more = 0, 0, False
         for path, node, extents in found:
-            if len(files) == limit or extent_count >= LOCATE_MANY_EXTENTS_MAX or told >= CONTENT_TOLD_MAX:
+            if len(files) == limit or extent_count >= LOCATE_MANY_EXTENTS_MAX or inline_size >= INLINE_REPLY_SIZE_MAX:
                 has_more = True
                 break
             ranges = []
             for extent in extents or ():
                 if (known := chunks.get(extent.handle)) is None:
                     known = chunks[extent.handle] = len(chunks), self._located_chunk(extent.handle, table, expires_ms)
-                    told += len(known[1].content)
+                    inline_size += len(known[1].content)
                 ranges.append(parts.NewExtent(known[0], extent.chunk_offset, extent.length))
             files.append(_located_file(path, node, tuple(ranges), is_partial=extents is None))
             extent_count += len(ranges)
@@ -218,11 +226,11 @@ class ChunkLocator:
         if chunk is not None and chunk.is_inline:
             return parts.LocatedChunk(handle, chunk.length, chunk.crc, b"", (), self._state.inline.get(handle))
         token = self._read_token(handle, expires_ms)
-        self._turn += 1
+        self._rotation += 1
         if chunk is None:  # violates a state invariant; the client reports that the data has no replica
             return parts.LocatedChunk(handle, 0, 0, token, ())
         return parts.LocatedChunk(
-            handle, chunk.length, chunk.crc, token, table.in_read_order(chunk.servers, self._turn)
+            handle, chunk.length, chunk.crc, token, table.in_read_order(chunk.servers, self._rotation)
         )
 
     # --- writing --------------------------------------------------------------------------------------
@@ -250,7 +258,7 @@ class ChunkLocator:
                 self._view.promise(server_id, size)
         commit_within_s = int(self._config.orphan_grace_s * COMMIT_MARGIN)
         write_within_s = int(self._config.token_lifetime_s)
-        keep_within_s = KEEP_WITHIN_S if self._names_writers(message) else 0
+        keep_within_s = KEEP_WITHIN_S if self._uses_writer_id(message) else 0
         return m.AllocateReply(
             tuple(chunks),
             table.infos(),
@@ -259,10 +267,10 @@ class ChunkLocator:
             commit_within_s,
             write_within_s,
             keep_within_s,
-            INLINE_SIZE_MAX if self._takes_inline(replication) else 0,
+            INLINE_SIZE_MAX if self._accepts_inline(replication) else 0,
         )
 
-    def _takes_inline(self, replication: int) -> bool:
+    def _accepts_inline(self, replication: int) -> bool:
         """Return whether clients may send small chunks inside their commits.
 
         The state must have room, and a quorum of masters must be at least as large as the required number of replicas.
@@ -282,19 +290,19 @@ class ChunkLocator:
 
     def _chains(self, count: int, replication: int, exclude: Collection[ServerId]) -> list[tuple[ServerId, ...]]:
         candidates, refused = self._candidates(frozenset(exclude), replication)
-        needed = replication if self._is_gathering() else self._needed(replication)
+        needed = replication if self._awaits_first_heartbeats() else self._needed(replication)
         if len(candidates) < needed:
-            raise self._shortage(replication, needed, len(candidates), refused)
+            raise self._not_enough_servers(replication, needed, len(candidates), refused)
         return plan_chains(candidates, count, replication, self._config.chunk_size, self._rng.random)
 
-    def _names_writers(self, message: m.Allocate) -> bool:
+    def _uses_writer_id(self, message: m.Allocate) -> bool:
         """Return whether new handles embed a writer ID. A put that started without one continues without one."""
         if not message.is_kept or self._state.level < LEVEL_WRITERS:
             return False
         return not message.first or self._state.writer_of(message.first) is not None
 
     def _new_handle(self, message: m.Allocate, now_ms: int) -> ChunkHandle:
-        if not self._names_writers(message):
+        if not self._uses_writer_id(message):
             return new_chunk_handle(now_ms)
         writer = self._state.writer_of(message.first) or new_mark()
         self._number += 1
@@ -303,13 +311,13 @@ class ChunkLocator:
     def _needed(self, replication: int) -> int:
         """Return the minimum length of a chain. Draining and replaced servers do not count toward the cluster size."""
         servers = self._state.servers()
-        replaced = replaced_ones(servers, self._view)
+        replaced = replaced_servers(servers, self._view)
         count = sum(not server.is_leaving and server.server_id not in replaced for server in servers)
         return replicas_needed(self._config.replicas_min, replication, count)
 
-    def _is_gathering(self) -> bool:
+    def _awaits_first_heartbeats(self) -> bool:
         """Return whether a new leader is still waiting for first heartbeats; until then, short chains are refused."""
-        if not self._view.is_young(self._clock.monotonic()):
+        if not self._view.is_new_leader(self._clock.monotonic()):
             return False
         seen = (self._view.get(server.server_id) for server in self._state.servers())
         return not all(server is not None and server.has_heartbeat for server in seen)
@@ -323,7 +331,7 @@ class ChunkLocator:
         candidates, refused = [], []
         for server in self._state.servers():
             seen = self._view.get(server.server_id)
-            reason = why_no_chunk(server, self._view, now_s, wall_ms, self._config.chunk_size)
+            reason = why_ineligible(server, self._view, now_s, wall_ms, self._config.chunk_size)
             if not reason and server.server_id in exclude:
                 reason = "was excluded by the client after a failure"
             if reason or seen is None:
@@ -331,19 +339,19 @@ class ChunkLocator:
                 continue
             load = seen.active_streams + seen.promised_count
             candidates.append(Candidate(server.server_id, server.rack, seen.free, seen.promised_size, load))
-        prompt = [candidate for candidate in candidates if not self._view.is_slow(candidate.server_id)]
-        return (prompt if len(prompt) >= needed else candidates), refused
+        responsive = [candidate for candidate in candidates if not self._view.is_slow(candidate.server_id)]
+        return (responsive if len(responsive) >= needed else candidates), refused
 
-    def _shortage(self, replication: int, needed: int, usable: int, refused: list[str]) -> NotEnoughServers:
+    def _not_enough_servers(self, replication: int, needed: int, usable: int, refused: list[str]) -> NotEnoughServers:
         named = "; ".join(refused[:SERVERS_NAMED_MAX]) or "no chunk server has registered"
         more = f"; and {len(refused) - SERVERS_NAMED_MAX} more" if len(refused) > SERVERS_NAMED_MAX else ""
         return NotEnoughServers(
             f"{usable} of {usable + len(refused)} chunk servers can accept a chunk, but at least {needed} must "
             f"(replication {replication}): {named}{more}. Start or add chunk servers, or free "
-            f"space{self._way_out(usable)}{self._unended()}"
+            f"space{self._single_replica_hint(usable)}{self._uncommitted_hint()}"
         )
 
-    def _unended(self) -> str:
+    def _uncommitted_hint(self) -> str:
         """Return a hint about the space held by uncommitted chunks, which can fill a cluster that has no files."""
         count, size = self._view.unclaimed.space(lambda handle: self._state.chunk(handle) is not None)
         if not count:
@@ -353,7 +361,7 @@ class ChunkLocator:
             f"deleted {KEEP_WITHIN_S // 60} minutes after the client's last keepalive"
         )
 
-    def _way_out(self, usable: int) -> str:
+    def _single_replica_hint(self, usable: int) -> str:
         if not usable or self._config.replicas_min:
             return ""
         return "; remove a server that is permanently gone (dfs admin remove), or allow one replica (replicas_min = 1)"

@@ -46,7 +46,7 @@ class Verdict(enum.Enum):
         return self in (Verdict.STALE, Verdict.GARBAGE, Verdict.ORPHAN, Verdict.GIVEN_UP)
 
 
-def judge(
+def classify(
     replica: ReplicaReport,
     server_id: ServerId,
     chunk: ChunkView | None,
@@ -92,7 +92,7 @@ class ReportTally:
             self._pages.clear()
         self._pages.pop(page, None)
 
-    def note(self, page: int, verdicts: Sequence[Verdict]) -> None:
+    def record(self, page: int, verdicts: Sequence[Verdict]) -> None:
         foreign, orphans, count = self._pages.get(page, (0, 0, 0))
         self._pages[page] = (
             foreign + verdicts.count(Verdict.FOREIGN),
@@ -101,15 +101,15 @@ class ReportTally:
         )
 
     @property
-    def has_masses(self) -> bool:
+    def has_too_many_orphans(self) -> bool:
         """Whether there are so many orphans that deleting them would be unsafe."""
-        orphans, count = (sum(page[place] for page in self._pages.values()) for place in (1, 2))
+        orphans, count = (sum(page[index] for page in self._pages.values()) for index in (1, 2))
         return orphans > ORPHANS_MAX and 2 * orphans > count
 
     @property
     def stray_count(self) -> int:
-        foreign, orphans = (sum(page[place] for page in self._pages.values()) for place in (0, 1))
-        return foreign + (orphans if self.has_masses else 0)
+        foreign, orphans = (sum(page[index] for page in self._pages.values()) for index in (0, 1))
+        return foreign + (orphans if self.has_too_many_orphans else 0)
 
 
 class HandleColumn:
@@ -141,21 +141,21 @@ class HandleColumn:
 
     def __contains__(self, handle: bytes) -> bool:
         high, low = _HALVES.unpack(handle)
-        place = bisect_left(self._high, high)
-        while place < len(self._high) and self._high[place] == high:
-            if self._low[place] == low:
+        index = bisect_left(self._high, high)
+        while index < len(self._high) and self._high[index] == high:
+            if self._low[index] == low:
                 return True
-            place += 1
+            index += 1
         return False
 
 
-class ReportIntake:
+class ReportReceiver:
     """Collects the pages of one full chunk report. Only `accept` modifies it."""
 
     def __init__(self, report_id: int, now_s: float) -> None:
         self.report_id = report_id
         self.handles = HandleColumn()
-        self.heard_s = now_s
+        self.last_seen_s = now_s
         self.is_complete = False
         self._page = -1
 
@@ -176,7 +176,7 @@ class ReportIntake:
         if not is_resend:
             self.handles.extend(handles)
             self._page = report.page
-        self.heard_s = now_s
+        self.last_seen_s = now_s
         self.is_complete = report.is_last
 
 
@@ -193,7 +193,7 @@ class RecentChanges:
     def __init__(self) -> None:
         self._last: dict[ChunkHandle, tuple[bool, float]] = {}  # handle -> (is held, time received), oldest first
 
-    def note(self, handles: Iterable[ChunkHandle], now_s: float, *, is_held: bool) -> None:
+    def record(self, handles: Iterable[ChunkHandle], now_s: float, *, is_held: bool) -> None:
         change = (is_held, now_s)  # shared to save memory: a busy leader tracks 100,000 handles
         for handle in handles:
             self._last.pop(handle, None)

@@ -20,12 +20,12 @@ from dfs.net.auth import ClusterKey
 from dfs.net.messages import Ping, Pong
 
 TOLERANCE_MS = 5_000  # smaller differences are ignored, because they may be message delay
-FEW = 100  # up to this many clocks are compared on every sample; more only every COMPARED_EVERY_S
+EAGER_COMPARISON_MAX = 100  # up to this many clocks are compared on every sample; more only every COMPARED_EVERY_S
 COMPARED_EVERY_S = 1.0
 MEMORY_S = 3_600.0  # samples older than this are discarded
 ALONE_AFTER_S = 10.0  # a master that has not sampled two other clocks by then trusts its own
-ASK_EVERY_S = 30.0  # interval for polling another master's clock
-ASK_TIMEOUT_S = 2.0
+POLL_INTERVAL_S = 30.0  # interval for polling another master's clock
+POLL_TIMEOUT_S = 2.0
 
 log = get_logger(__name__)
 
@@ -47,7 +47,7 @@ class ClusterClock:
         self._own = own
         self._steady_s = boot_s if own is SYSTEM_CLOCK else own.monotonic  # a simulated clock is never suspended
         self._began_s = self._steady_s()
-        self._heard: dict[str | ServerId, tuple[float, float]] = {}  # node -> (offset from steady clock, sample time)
+        self._samples: dict[str | ServerId, tuple[float, float]] = {}  # node -> (offset from steady clock, sample time)
         self._bounds_ms = bounds_of(())
         self._compared_s = self._began_s
 
@@ -67,29 +67,29 @@ class ClusterClock:
         return round(min(max(own_ms, steady_ms + least_ms), steady_ms + greatest_ms))
 
     @property
-    def is_sure(self) -> bool:
+    def is_trusted(self) -> bool:
         """Whether enough clocks were sampled to detect a wrong local clock, or the wait for them has timed out."""
-        return len(self._heard) >= 2 or self._steady_s() - self._began_s > ALONE_AFTER_S
+        return len(self._samples) >= 2 or self._steady_s() - self._began_s > ALONE_AFTER_S
 
-    def note(self, node: str | ServerId, clock_ms: int) -> None:
+    def record(self, node: str | ServerId, clock_ms: int) -> None:
         """Record a sample of another node's clock. Older versions do not report their time and send 0."""
         now_s = self._steady_s()
         if clock_ms > 0:
-            self._heard[node] = clock_ms - now_s * 1000, now_s
-        if len(self._heard) > FEW and now_s - self._compared_s < COMPARED_EVERY_S:
+            self._samples[node] = clock_ms - now_s * 1000, now_s
+        if len(self._samples) > EAGER_COMPARISON_MAX and now_s - self._compared_s < COMPARED_EVERY_S:
             return
         self._compared_s = now_s
-        self._heard = {known: heard for known, heard in self._heard.items() if now_s - heard[1] <= MEMORY_S}
-        least_ms, greatest_ms = bounds_of(ahead_ms for ahead_ms, _ in self._heard.values())
+        self._samples = {known: sample for known, sample in self._samples.items() if now_s - sample[1] <= MEMORY_S}
+        least_ms, greatest_ms = bounds_of(ahead_ms for ahead_ms, _ in self._samples.values())
         self._bounds_ms = least_ms - TOLERANCE_MS, greatest_ms + TOLERANCE_MS
 
     def ahead_ms(self, node: str | ServerId) -> int:
         """Return how far a node's clock is ahead of the cluster time: negative if behind, 0 if unknown."""
-        heard = self._heard.get(node)
-        return 0 if heard is None else round(heard[0] + self._steady_s() * 1000) - self.wall_ms()
+        sample = self._samples.get(node)
+        return 0 if sample is None else round(sample[0] + self._steady_s() * 1000) - self.wall_ms()
 
 
-class ClocksDuty:
+class ClocksTask:
     """Polls the other masters' clocks. Runs on followers too, because a new leader needs the time immediately."""
 
     name = "clocks"
@@ -104,12 +104,12 @@ class ClocksDuty:
     async def run_once(self) -> None:
         now_s = self._clock.monotonic()
         due = [master for master in self._others if self._due_s.get(master.name, now_s) <= now_s]
-        self._due_s.update((master.name, now_s + ASK_EVERY_S) for master in due)
-        await asyncio.gather(*map(self._ask, due))
-        self._tell()
+        self._due_s.update((master.name, now_s + POLL_INTERVAL_S) for master in due)
+        await asyncio.gather(*map(self._poll, due))
+        self._log_transition()
 
-    async def _ask(self, master: MasterConfig) -> None:
-        deadline = Deadline.after(ASK_TIMEOUT_S)
+    async def _poll(self, master: MasterConfig) -> None:
+        deadline = Deadline.after(POLL_TIMEOUT_S)
         try:
             channel = await AioChannel.connect(master.address, self._key, deadline)
             try:
@@ -117,13 +117,13 @@ class ClocksDuty:
             finally:
                 await channel.close()
         except DfsError as error:
-            self._due_s[master.name] = self._clock.monotonic() + ASK_TIMEOUT_S
+            self._due_s[master.name] = self._clock.monotonic() + POLL_TIMEOUT_S
             log.debug("clock_not_heard", master=master.name, code=error.code)
             return
         if isinstance(answer, Pong):
-            self._clock.note(master.name, answer.now_ms)
+            self._clock.record(master.name, answer.now_ms)
 
-    def _tell(self) -> None:
+    def _log_transition(self) -> None:
         ahead_ms = self._clock.own_ms() - self._clock.wall_ms()
         is_wrong = abs(ahead_ms) > TOLERANCE_MS
         if is_wrong != self._was_wrong:

@@ -15,12 +15,12 @@ from dfs.config import ClusterConfig, MasterConfig, folder_reason
 from dfs.errors import ConfigError, DfsError
 from dfs.feature_level import LEVEL_BOUND_HELLO
 from dfs.log import configure, get_logger
-from dfs.master.duties import OptionsDuty, all_duties, run_duty, run_turn
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
-from dfs.master.tails import TailDuty
-from dfs.master.upgrade import FoundingDuty
-from dfs.master.writers import WritersDuty
+from dfs.master.tails import TailTask
+from dfs.master.tasks import OptionsTask, all_tasks, run_and_log_errors, run_periodically
+from dfs.master.upgrade import NewClusterTask
+from dfs.master.writers import WritersTask
 from dfs.net.aio_server import CONNECTIONS_MAX, AioServer
 from dfs.net.auth import ClusterKey
 from dfs.net.sockets import LOOK_AGAIN_S, MOVED_EVERY_S, LateAddresses
@@ -29,8 +29,10 @@ from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.renewal import begin_anew
 
 DESCRIPTORS_WANTED = CONNECTIONS_MAX + 256  # 256 for the journal, Raft connections and logs
-STATE_FOLDER = "raft"  # the subdirectory that the Raft log creates in the data directory
-RETIRE_S = 2.0  # timeout for the leadership transfer at shutdown; if it fails, the other masters hold an election
+RAFT_DIRECTORY = "raft"  # the subdirectory that the Raft log creates in the data directory
+STEP_DOWN_TIMEOUT_S = (
+    2.0  # timeout for the leadership transfer at shutdown; if it fails, the other masters hold an election
+)
 # The state has no reference cycles, so collect rarely. The first threshold counts allocations; each may be a block of
 # 64 files, which makes a collection take 15 ms. The other two count collections.
 GC_THRESHOLDS = (5_000, 50, 100)
@@ -50,8 +52,8 @@ def run(config: ClusterConfig, name: str) -> None:
         key = ClusterKey.load(config.secret_file, config.name)
         raise_descriptor_limit(DESCRIPTORS_WANTED)
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-            is_anew = runner.run(_serve(config, master, key))
-        if is_anew:
+            must_restart = runner.run(_serve(config, master, key))
+        if must_restart:
             begin_anew()
     except DfsError as error:
         log.error("master_failed", code=error.code, reason=error.message)
@@ -69,14 +71,14 @@ async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -
     state = MasterState()  # its options are replicated; the leader updates them from the configuration
     key.hellos.is_upgraded = lambda: state.level >= LEVEL_BOUND_HELLO and not config.old_clients
     service: MasterService | None = None
-    first_turn: asyncio.Task[None] | None = None  # the event loop holds only weak references to tasks
+    first_run: asyncio.Task[None] | None = None  # the event loop holds only weak references to tasks
 
     def on_leadership(is_leader: bool) -> None:
-        nonlocal first_turn
+        nonlocal first_run
         if service is not None:
             service.on_leadership(is_leader)
             if is_leader:  # run before any client mutation, so that the first file gets the configured replication
-                first_turn = asyncio.create_task(run_turn(OptionsDuty(config, state, service.leadership)))
+                first_run = asyncio.create_task(run_and_log_errors(OptionsTask(config, state, service.leadership)))
 
     raft = RaftLog(
         name=master.name,
@@ -97,30 +99,33 @@ async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -
         )
         stack.push_async_callback(server.close)
         _open_metrics(stack, config, master, service, server)
-        duties = all_duties(
+        background_tasks = all_tasks(
             config=config,
             state=state,
             view=service.view,
             reports=service.reports,
             leadership=service.leadership,
             clock=SYSTEM_CLOCK,
-            healers=service.healing_duties(),
+            healers=service.healing_tasks(),
         )
-        duties += TailDuty(service.tails, state, service.leadership), FoundingDuty(service.upgrade, state)
-        duties.append(WritersDuty(service.writers, state, service.reports, service.leadership))
+        background_tasks += TailTask(service.tails, state, service.leadership), NewClusterTask(service.upgrade, state)
+        background_tasks.append(WritersTask(service.writers, state, service.reports, service.leadership))
         loop = asyncio.get_running_loop()
-        tasks = [loop.create_task(run_duty(duty, service.leadership), name=f"duty-{duty.name}") for duty in duties]
+        tasks = [
+            loop.create_task(run_periodically(task, service.leadership), name=f"task-{task.name}")
+            for task in background_tasks
+        ]
         stack.push_async_callback(_cancel, tasks)
         settle_memory()
         log.info("master_started", address=master.address, raft_address=master.raft_address, data_dir=master.data_dir)
-        await _stopped_or_moved(stop, late)
+        await _wait_for_stop_or_address_change(stop, late)
         log.info("master_stopping")
-        await service.leadership.retire(Deadline.after(RETIRE_S))
+        await service.leadership.step_down(Deadline.after(STEP_DOWN_TIMEOUT_S))
     log.info("master_stopped")
     return not stop.is_set()
 
 
-async def _stopped_or_moved(stop: asyncio.Event, late: LateAddresses) -> None:
+async def _wait_for_stop_or_address_change(stop: asyncio.Event, late: LateAddresses) -> None:
     """Wait until the master must stop or must listen on a different address."""
     while not stop.is_set():
         with contextlib.suppress(TimeoutError):
@@ -152,7 +157,7 @@ def _open_metrics(
     if not master.metrics_address:
         return
     from dfs.master.metrics import MasterMetrics  # noqa: PLC0415 - loads the metrics library only when needed
-    from dfs.net.metrics_port import open_metrics_port, page_of  # noqa: PLC0415 - likewise
+    from dfs.net.metrics_port import open_metrics_port, page_of  # noqa: PLC0415 - as above
 
     metrics = MasterMetrics(
         name=master.name, cluster=config.name, service=service, connection_count=lambda: server.connection_count
@@ -177,10 +182,10 @@ async def _start_log(raft: RaftLog, master: MasterConfig) -> None:
         ) from error
 
 
-def _names_in(folder: Path) -> set[str]:
+def _names_in(directory: Path) -> set[str]:
     """Return the names in a directory. Avoids `Path.exists` and `Path.glob`, which hide errors in newer Pythons."""
     try:
-        return {entry.name for entry in folder.iterdir()}
+        return {entry.name for entry in directory.iterdir()}
     except FileNotFoundError:
         return set()
 
@@ -192,8 +197,8 @@ def _check_folder(master: MasterConfig) -> None:
     """
     names = _names_in(master.data_dir) - {"lost+found"}
     for part in ("log", "checkpoints"):
-        _names_in(master.data_dir / STATE_FOLDER / part)
-    if names and STATE_FOLDER not in names:
+        _names_in(master.data_dir / RAFT_DIRECTORY / part)
+    if names and RAFT_DIRECTORY not in names:
         raise ConfigError(
             f"data directory {master.data_dir} of master {master.name} contains {min(names)!r} but no state of this "
             "version of dfs; correct data_dir, or move the contents elsewhere (they may be the state of another "

@@ -69,8 +69,8 @@ class Diagnosis:
         """Return each chunk server's last reported workload and the timing settings for healing."""
         await self._leadership.barrier(context.deadline)
         config, now_s = self._config, self._clock.monotonic()
-        waiting = {server_id: len(book) for server_id, book in self._reports.books().items()}
-        heard = [(server.server_id, self._view.get(server.server_id)) for server in self._state.servers()]
+        waiting = {server_id: len(queue) for server_id, queue in self._reports.delete_queues().items()}
+        views = [(server.server_id, self._view.get(server.server_id)) for server in self._state.servers()]
         loads = tuple(
             ServerLoad(
                 server_id,
@@ -80,7 +80,7 @@ class Diagnosis:
                 waiting.get(server_id, 0),
                 seen.scrub,
             )
-            for server_id, seen in heard
+            for server_id, seen in views
             if seen is not None and seen.has_heartbeat
         )
         rules = HealingRules(

@@ -165,7 +165,7 @@ class _Trees:
         self._names: list[str] = []
         self._tree = ""
 
-    def place(self, depth: int, name: str) -> tuple[str, str]:
+    def locate(self, depth: int, name: str) -> tuple[str, str]:
         """Return the tree and the path of the next row."""
         if depth == 0:
             self._tree = self._next_tree(name)
@@ -204,7 +204,7 @@ def _record(row: rows.Row, trees: _Trees) -> dict[str, Any]:
 
 def _node_record(full: rows.FullNodeRow, trees: _Trees) -> dict[str, Any]:
     row = full.node
-    tree, path = trees.place(row.depth, row.name)
+    tree, path = trees.locate(row.depth, row.name)
     common = {"tree": tree, "path": path, "inode": row.inode, "mtime_ms": row.mtime_ms}
     for field in _ATTRIBUTES:
         if value := getattr(full, field):
@@ -302,8 +302,8 @@ class _Importer:
             if not self._has_attributes:
                 return rows.Nodes, node
             given = [field for field in _ATTRIBUTES if field in record]
-            its = {field: _FIELDS.get(field, ("", _same, _same))[2](record[field]) for field in given}
-            return rows.FullNodes, rows.FullNodeRow(node, **its)
+            attributes = {field: _FIELDS.get(field, ("", _same, _same))[2](record[field]) for field in given}
+            return rows.FullNodes, rows.FullNodeRow(node, **attributes)
         if record["type"] not in _TABLES:
             raise ValueError(f"unknown record type {record['type']!r}; the export may be from a newer version")
         table, row_type = _TABLES[record["type"]]
@@ -327,7 +327,7 @@ class _Importer:
         name = path.rpartition("/")[2]
         if copied := record.get("copies", 0):
             name = SEPARATION
-        expected = self._trees.place(depth, name)
+        expected = self._trees.locate(depth, name)
         if (record["tree"], path) != expected:
             raise ValueError(f"{path!r} in tree {record['tree']!r} is out of order")
         if record["type"] == "directory":
@@ -367,7 +367,7 @@ NOTHING = b"\x01"  # a log entry without commands
 FIRST_INDEX = 1000  # not 1, so that the log of an empty master, which starts there, cannot match this log
 PREVIOUS: Entry = (NOTHING, FIRST_INDEX, 1)
 LAST: Entry = (NOTHING, FIRST_INDEX + 1, 1)  # the imported state replaces the log up to this entry
-FOLDER = "raft"
+RAFT_DIRECTORY = "raft"
 DRAFT = "raft.import"
 
 
@@ -416,7 +416,7 @@ def install(state: MasterState, data_dir: Path, name: str) -> int:
         _write_journal(draft / "log", name)
         write_marker(draft, name, fsync=True)
         sync_directory(draft)
-        draft.rename(data_dir / FOLDER)
+        draft.rename(data_dir / RAFT_DIRECTORY)
         sync_directory(data_dir)
     except OSError as error:
         if isinstance(error, DfsError):
@@ -425,14 +425,14 @@ def install(state: MasterState, data_dir: Path, name: str) -> int:
     return size
 
 
-def _write_journal(folder: Path, name: str) -> None:
-    journal = Journal(folder, name=name, fsync=True)
+def _write_journal(directory: Path, name: str) -> None:
+    journal = Journal(directory, name=name, fsync=True)
     journal.attach(lambda *_: None, lambda: None, lambda _: None)  # no callbacks: the write is verified by reading back
     journal.set_vote(LAST[2], None)
     journal.append(*PREVIOUS)
     journal.append(*LAST)
     journal.close()
-    kept = Journal(folder, name=name, fsync=True)
+    kept = Journal(directory, name=name, fsync=True)
     kept.close()
     if (kept.term, kept.entries) != (LAST[2], [PREVIOUS, LAST]):
-        raise disk_error(OSError(5, "Input/output error"), folder, "reading the new journal back")
+        raise disk_error(OSError(5, "Input/output error"), directory, "reading the new journal back")

@@ -35,9 +35,9 @@ from dfs.net.messages import STORE_MANY_SIZE_MAX
 from dfs.net.parts import NewChunk, ReplicaReport
 
 KEPT_MAX: Final = MEMORY_MAX // 2  # the newest chunks stay inline up to this many bytes of memory
-MOVED_AT_ONCE: Final = 1000  # chunks per move; each move is recorded by one command
+MOVE_BATCH: Final = 1000  # chunks per move; each move is recorded by one command
 TRIES_MAX: Final = 3  # chains to try while a reader is waiting
-PATIENCE: Final = 0.7  # fraction of a reader's timeout after which it is told to retry
+READER_WAIT_FRACTION: Final = 0.7  # fraction of a reader's timeout after which it is told to retry
 TOKEN_MS: Final = 60_000
 STORE_TIMEOUT_S: Final = 15.0  # for one server to store all chunks of a move
 
@@ -58,7 +58,7 @@ class InlineChunks:
     ) -> None:
         self._state, self._access, self._leadership, self._reports = state, access, leadership, reports
         self._key, self._clock = key, clock
-        self._turn = asyncio.Lock()  # concurrent moves of one chunk would conflict
+        self._lock = asyncio.Lock()  # concurrent moves of one chunk would conflict
         self._moving: set[asyncio.Task[None]] = set()
 
     # --- accepting inline chunks ----------------------------------------------------------------------
@@ -81,29 +81,29 @@ class InlineChunks:
 
     # --- clients without inline support ---------------------------------------------------------------
 
-    async def told(self, ask: Callable[[], Awaitable[m.Message]], deadline: Deadline) -> m.Message:
+    async def without_inline(self, ask: Callable[[], Awaitable[m.Message]], deadline: Deadline) -> m.Message:
         """Return the reply of `ask` for a client without inline support, first moving its chunks to chunk servers."""
         while True:
             reply = await ask()
-            if not (handles := _inline_ones(reply)):
+            if not (handles := _inline_handles(reply)):
                 return reply
             self._leadership.require()
-            await self._move_now(handles, deadline)
+            await self._move_for_reader(handles, deadline)
 
-    async def _move_now(self, handles: Collection[ChunkHandle], deadline: Deadline) -> None:
+    async def _move_for_reader(self, handles: Collection[ChunkHandle], deadline: Deadline) -> None:
         """Move chunks that a reader is waiting for, and raise the error if the move fails.
 
         A move that outlasts the reader's timeout continues in the background, so each retry finds more chunks moved.
         """
-        task = asyncio.get_running_loop().create_task(self._move_surely(handles))
+        task = asyncio.get_running_loop().create_task(self._move_with_retries(handles))
         self._moving.add(task)
         task.add_done_callback(self._moved)
-        await asyncio.wait([task], timeout=PATIENCE * deadline.remaining_s())
+        await asyncio.wait([task], timeout=READER_WAIT_FRACTION * deadline.remaining_s())
         if not task.done():
             raise Overloaded("small files are being stored on chunk servers for this client; try again in a moment")
         task.result()
 
-    async def _move_surely(self, handles: Collection[ChunkHandle]) -> None:
+    async def _move_with_retries(self, handles: Collection[ChunkHandle]) -> None:
         failed: set[ServerId] = set()
         for _ in range(TRIES_MAX):
             await self.move(handles, failed)
@@ -126,8 +126,8 @@ class InlineChunks:
         """
         failed = set() if failed is None else failed
         waiting, count = iter(handles), 0
-        async with self._turn:
-            while batch := list(islice(waiting, MOVED_AT_ONCE)):
+        async with self._lock:
+            while batch := list(islice(waiting, MOVE_BATCH)):
                 for goal, group in self._by_goal(batch).items():
                     count += await self._move_group(goal, group, failed)
         return count
@@ -158,9 +158,9 @@ class InlineChunks:
             for server, some in zip(servers, stored, strict=True)
         )
         await asyncio.gather(*map(self._reports.correct, servers, changes))
-        surely = set(handles).intersection(*({chunk.handle for chunk in some} for some in stored))
+        on_all = set(handles).intersection(*({chunk.handle for chunk in some} for some in stored))
         moves = tuple(
-            InlineMove(handle, servers) for handle in handles if handle in surely and self._is_on(handle, servers)
+            InlineMove(handle, servers) for handle in handles if handle in on_all and self._is_on(handle, servers)
         )
         if moves:
             await self._leadership.propose_or_raise(MoveInline(moves))
@@ -180,12 +180,12 @@ class InlineChunks:
 
         The chunk map is trusted only if the server has sent this leader a full report.
         """
-        is_sure = self._reports.is_confirmed(server.server_id)
+        is_confirmed = self._reports.is_confirmed(server.server_id)
         stored: list[ReplicaReport] = []
         missing: list[ChunkHandle] = []
         for handle in handles:
             chunk = self._state.chunk(handle)
-            if is_sure and chunk is not None and server.server_id in chunk.servers:
+            if is_confirmed and chunk is not None and server.server_id in chunk.servers:
                 stored.append(ReplicaReport(handle, chunk.length, chunk.crc))
             else:
                 missing.append(handle)
@@ -240,7 +240,7 @@ class InlineChunks:
         return [chunk for chunk in chunks if chunk.handle in here]
 
 
-def _inline_ones(reply: m.Message) -> list[ChunkHandle]:
+def _inline_handles(reply: m.Message) -> list[ChunkHandle]:
     match reply:
         case m.LocateReply():
             return [extent.handle for extent in reply.extents if extent.content]
@@ -251,7 +251,7 @@ def _inline_ones(reply: m.Message) -> list[ChunkHandle]:
     return []
 
 
-class InlineDuty:
+class InlineTask:
     """Moves the oldest inline chunks to chunk servers while inline chunks use more than `KEPT_MAX` bytes."""
 
     name = "inline"
@@ -262,6 +262,6 @@ class InlineDuty:
 
     async def run_once(self) -> None:
         while self._state.inline.memory_size > KEPT_MAX:
-            oldest = [handle for handle, _ in islice(self._state.inline.items(), MOVED_AT_ONCE)]
+            oldest = [handle for handle, _ in islice(self._state.inline.items(), MOVE_BATCH)]
             if not await self._chunks.move(oldest):
                 return  # the next run tries other servers

@@ -16,10 +16,12 @@ from dfs.raft.replicated_log import LogStatus, ReplicatedLog, Waiter
 PROPOSE_TIMEOUT_S = 10.0  # ample for a quorum on slow disks; the client retries after OutcomeUnknown
 BARRIER_TIMEOUT_S = 5.0
 HAND_OVER_TIMEOUT_S = 5.0
-DUTY_TIMEOUT_S = 10.0  # for commands that the leader itself issues
-LEAP_MAX_MS = 3_600_000  # largest forward jump of the state clock before other nodes have confirmed the local clock
-SLOWED = 0.5  # rate of the state clock while it is ahead of wall-clock time
-SLOWED_STEP_MAX_S = 10.0  # most elapsed time counted per reading; an active leader reads the clock more often
+TASK_TIMEOUT_S = 10.0  # for commands that the leader itself issues
+CLOCK_JUMP_MAX_MS = (
+    3_600_000  # largest forward jump of the state clock before other nodes have confirmed the local clock
+)
+SLEW_RATE = 0.5  # rate of the state clock while it is ahead of wall-clock time
+SLEW_STEP_MAX_S = 10.0  # most elapsed time counted per reading; an active leader reads the clock more often
 
 log = get_logger(__name__)
 
@@ -33,7 +35,7 @@ class Leadership:
         """`state_ms` returns the clock of the replicated state."""
         self._log, self._state_ms = log, state_ms
         self.config, self.name, self.clock = config, name, clock
-        self._slowed = 0.0, 0.0  # monotonic time and value of the last reading while the state clock was ahead
+        self._last_slew = 0.0, 0.0  # monotonic time and value of the last reading while the state clock was ahead
 
     @property
     def is_leader(self) -> bool:
@@ -80,7 +82,7 @@ class Leadership:
         except NotLeader:
             raise self.refusal() from None
 
-    async def retire(self, deadline: Deadline) -> None:
+    async def step_down(self, deadline: Deadline) -> None:
         """Before shutdown, transfer leadership to the first other master that can take it.
 
         This master keeps redirecting clients to its successor, so no client has to wait for an election.
@@ -105,21 +107,21 @@ class Leadership:
         """Return the timestamp for a new command. It sets the state clock, which never goes back and drives expiry."""
         now_ms, state_ms = self.clock.wall_ms(), self._state_ms()
         if now_ms < state_ms:
-            return self._slowed_ms(state_ms)
-        if self.clock.is_sure:
+            return self._slewed_ms(state_ms)
+        if self.clock.is_trusted:
             return now_ms
-        return state_ms if state_ms and now_ms - state_ms > LEAP_MAX_MS else now_ms
+        return state_ms if state_ms and now_ms - state_ms > CLOCK_JUMP_MAX_MS else now_ms
 
-    def _slowed_ms(self, state_ms: int) -> int:
+    def _slewed_ms(self, state_ms: int) -> int:
         """Return a slowly advancing timestamp while the state clock is ahead of wall-clock time.
 
         This happens after a majority of clocks was wrong. If the state clock simply stopped, no garbage, trash or
         session would expire until wall-clock time caught up, which could take years.
         """
-        now_s, (last_s, last_ms) = self.clock.monotonic(), self._slowed
-        passed_ms = 1000 * min(now_s - last_s, SLOWED_STEP_MAX_S)
-        self._slowed = now_s, max(state_ms, last_ms + SLOWED * passed_ms)
-        return int(self._slowed[1])
+        now_s, (last_s, last_ms) = self.clock.monotonic(), self._last_slew
+        passed_ms = 1000 * min(now_s - last_s, SLEW_STEP_MAX_S)
+        self._last_slew = now_s, max(state_ms, last_ms + SLEW_RATE * passed_ms)
+        return int(self._last_slew[1])
 
     async def propose(self, command: Message, deadline: Deadline) -> Message:
         """Propose a command and return its reply, possibly an `ErrorReply`. Raises like `ReplicatedLog.propose`."""
@@ -158,7 +160,7 @@ class Leadership:
 
     async def propose_or_raise(self, command: Message) -> Message:
         """Propose one of the leader's own commands; raise the error if the reply is an `ErrorReply`."""
-        reply = await self.propose(command, Deadline.after(DUTY_TIMEOUT_S))
+        reply = await self.propose(command, Deadline.after(TASK_TIMEOUT_S))
         if isinstance(reply, ErrorReply):
             raise reply.error()
         return reply

@@ -25,7 +25,7 @@ SNAPSHOT_TIMEOUT_S: Final = 3.0  # for the event loop to collect the values for 
 ROLES: Final = ("leader", "follower", "candidate", "joining", "stopped")
 STATES: Final = ("alive", "slow", "late", "dead")
 MODES: Final = ("draining", "drained", "maintenance")
-REPLICAS_TOLD_MAX: Final = 3  # chunks with more live replicas count as "3+"
+REPLICAS_LABEL_MAX: Final = 3  # chunks with more live replicas count as "3+"
 
 
 class MasterMetrics:
@@ -122,8 +122,8 @@ class MasterMetrics:
     def _servers(self) -> Iterator[Family]:
         view = self._service.cluster_view()
         live = {server.info.server_id for server in view.servers if server.state != "dead"}
-        counts = enumerate(self._state.live_replica_counts(live, REPLICAS_TOLD_MAX))
-        by_replicas = {f"{count}{'+' if count == REPLICAS_TOLD_MAX else ''}": chunks for count, chunks in counts}
+        counts = enumerate(self._state.live_replica_counts(live, REPLICAS_LABEL_MAX))
+        by_replicas = {f"{count}{'+' if count == REPLICAS_LABEL_MAX else ''}": chunks for count, chunks in counts}
         yield gauge(
             "dfs_chunks_by_live_replicas",
             "Chunks by number of live replicas: 0 is unreadable, 1 has no redundancy.",

@@ -69,7 +69,7 @@ class ProposalQueue:
             if deadline.at_s <= now_s:
                 deadline.check("submitting the request to the masters")
             change.deadline_s = min(deadline.at_s, now_s + PROPOSE_TIMEOUT_S)
-            if self._would_be_undone(command):
+            if self._sets_mtime_of_open_tail(command):
                 self._seal_soon(change)
             else:
                 self._leadership.submit(command, change)
@@ -86,7 +86,7 @@ class ProposalQueue:
         else:
             self._give(change, result)
 
-    def _would_be_undone(self, command: Mutation) -> bool:
+    def _sets_mtime_of_open_tail(self, command: Mutation) -> bool:
         """Return whether the command sets the mtime of a file with an open tail, which sealing would overwrite.
 
         The state machine accepts such a command, as it does in format 1, so the leader has to seal first.
@@ -134,7 +134,7 @@ class ProposalQueue:
 Read = Callable[[Any], Message]  # computes a reply from the state without blocking; raises DfsError
 
 
-class _PlainRead:
+class _FastPathRead:
     """A fast-path read, which waits for the leadership confirmation and replies without a future."""
 
     __slots__ = ("_answer", "_begun_s", "_message", "_queue", "_read", "deadline_s")
@@ -195,10 +195,10 @@ class ReadIndexQueue:
             self._end(waiting, read, error)
         return waiting
 
-    def short_way(self, kind: type[Message], read: Read, is_plain: Callable[[Any], bool]) -> ShortWay:
+    def short_way(self, kind: type[Message], read: Read, is_eligible: Callable[[Any], bool]) -> ShortWay:
         """Return a fast-path handler (see dfs.net.aio_server) that is equivalent to `wait` for messages of `kind`.
 
-        The handler declines messages for which `is_plain` is false, such as those that allow stale reads.
+        The handler declines messages for which `is_eligible` is false, such as those that allow stale reads.
         """
         decode = msgspec.msgpack.Decoder(kind).decode
 
@@ -207,9 +207,9 @@ class ReadIndexQueue:
                 message: Any = decode(header)
             except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
                 return False
-            if not is_plain(message):
+            if not is_eligible(message):
                 return False
-            waiting = _PlainRead(self, message, read, answer, wait_s)
+            waiting = _FastPathRead(self, message, read, answer, wait_s)
             try:
                 self.leadership.prove(waiting)
             except DfsError as error:

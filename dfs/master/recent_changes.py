@@ -20,9 +20,9 @@ from dfs.paths import ROOT, SNAPSHOTS, join
 
 CHANGES_MAX: Final = 100_000  # changes retained, about 200 bytes each
 PATHS_MAX: Final = 10_000  # per reply; more are reported as a gap
-FOLLOWED_S: Final = 10.0  # recording stops this long after the last poll
-GATHER_S: Final = 0.005  # delay after the first change, so that related changes share one reply
-NOBODY: Final = SessionId(b"")
+SUBSCRIPTION_TIMEOUT_S: Final = 10.0  # recording stops this long after the last poll
+COALESCE_S: Final = 0.005  # delay after the first change, so that related changes share one reply
+NO_SESSION: Final = SessionId(b"")
 
 
 def changed_paths(command: m.Message) -> tuple[str, ...] | None:
@@ -55,12 +55,12 @@ class RecentChanges:
         self._feed, self._leadership, self._clock = feed, leadership, clock
         self._last = 0  # sequence number of the last change
         self._kept: deque[tuple[SessionId, tuple[str, ...]]] = deque(maxlen=CHANGES_MAX)  # newest last
-        self._asked_s = -FOLLOWED_S
+        self._asked_s = -SUBSCRIPTION_TIMEOUT_S
         self._waiting: dict[asyncio.Event, SessionId] = {}
 
-    def note(self, command: m.Message | None) -> None:
+    def record(self, command: m.Message | None) -> None:
         """Record an applied command. None means that the whole state was replaced."""
-        paths, session = None if command is None else changed_paths(command), NOBODY
+        paths, session = None if command is None else changed_paths(command), NO_SESSION
         if paths is None:
             self._last += 1
             self._kept.clear()
@@ -68,10 +68,10 @@ class RecentChanges:
             return
         else:
             self._last += 1
-            if self._clock.monotonic() - self._asked_s > FOLLOWED_S:
+            if self._clock.monotonic() - self._asked_s > SUBSCRIPTION_TIMEOUT_S:
                 self._kept.clear()
                 return
-            session = command.call.session if isinstance(command, m.Mutation) else NOBODY
+            session = command.call.session if isinstance(command, m.Mutation) else NO_SESSION
             self._kept.append((session, paths))
         for event, own in self._waiting.items():
             if paths is None or own != session:
@@ -81,12 +81,12 @@ class RecentChanges:
         """Wait for changes by other sessions since the client's last poll, and return them. Leader only."""
         self._leadership.require()
         self._asked_s = self._clock.monotonic()
-        if self._news(message) == ():
+        if self._changes_since(message) == ():
             await self._wait(message, deadline)
         await self._leadership.barrier(deadline)
         self._asked_s = self._clock.monotonic()
-        news = self._news(message)
-        return m.FollowChangesReply(self._feed, self._last, news or (), news is None)
+        changed = self._changes_since(message)
+        return m.FollowChangesReply(self._feed, self._last, changed or (), changed is None)
 
     async def _wait(self, message: m.FollowChanges, deadline: Deadline) -> None:
         """Wait until another session changes something or the poll times out."""
@@ -95,13 +95,13 @@ class RecentChanges:
         try:
             async with asyncio.timeout(min(message.wait_ms, m.FOLLOW_WAIT_MAX_MS, deadline.remaining_s() * 500) / 1000):
                 await event.wait()
-                await asyncio.sleep(GATHER_S)
+                await asyncio.sleep(COALESCE_S)
         except TimeoutError:
             pass
         finally:
             del self._waiting[event]
 
-    def _news(self, message: m.FollowChanges) -> tuple[str, ...] | None:
+    def _changes_since(self, message: m.FollowChanges) -> tuple[str, ...] | None:
         """Return the paths that other sessions changed after `message.after`, or None if there is a gap."""
         count = self._last - message.after
         if message.feed != self._feed or not 0 <= count <= len(self._kept):

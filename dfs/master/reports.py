@@ -23,14 +23,14 @@ from dfs.master.chunk_report import (
     HEARTBEATS_AWAITED,
     STALLED_AFTER_S,
     RecentChanges,
-    ReportIntake,
+    ReportReceiver,
     ReportTally,
     Verdict,
     check_handles,
-    judge,
+    classify,
 )
-from dfs.master.healing.copies import RELIEFS_MAX, Healing
 from dfs.master.healing.garbage import ORDERS_WAITING_MAX, DeleteOrders
+from dfs.master.healing.orders import MOVE_SOURCES_MAX, Healing
 from dfs.master.healing.servers import ClusterView, Liveness
 from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
@@ -42,7 +42,7 @@ from dfs.net.parts import CopyReplica, DeleteReplica, ReplicaReport
 
 SLICE_S = 0.005  # work between two yields to the event loop; short enough not to delay requests noticeably
 SLICE_STEPS = 512  # handle lookups between two clock checks: about 0.5 ms
-JUDGED_PER_SLICE = 500  # replicas classified between two yields to the event loop: about 2 ms
+CLASSIFIED_PER_SLICE = 500  # replicas classified between two yields to the event loop: about 2 ms
 CHANGES_PER_COMMAND = 1000  # chunk map corrections per log entry, so that applying it is quick
 REPORT_EVERY_S = 3600.0  # interval between full reports, which find new orphans and any missed changes
 UNCLAIMED = (Verdict.YOUNG, Verdict.GIVEN_UP, Verdict.ORPHAN)  # on disk, but not part of any file
@@ -54,15 +54,15 @@ log = get_logger(__name__)
 ItemT = TypeVar("ItemT")
 
 
-class ServerDialog:
+class ServerSession:
     """The leader's soft state for one incarnation of one chunk server."""
 
     def __init__(self) -> None:
-        self.book = DeleteOrders()
+        self.queue = DeleteOrders()
         self.recent = RecentChanges()
         self.needs_report = True
         self.reported_s = 0.0  # when its last full report was complete
-        self.intake: ReportIntake | None = None
+        self.receiver: ReportReceiver | None = None
         self.missing: deque[ChunkHandle] = deque()  # in the chunk map, but not in the last report
         self.heartbeats_awaited = 0  # before `missing` can be trusted
         self.was_compared = False  # a full report has been compared with the chunk map
@@ -70,7 +70,7 @@ class ServerDialog:
 
     def must_report(self, now_s: float) -> bool:
         """Return whether a full report is due and none is in progress."""
-        is_coming = self.intake is not None and now_s - self.intake.heard_s < STALLED_AFTER_S
+        is_coming = self.receiver is not None and now_s - self.receiver.last_seen_s < STALLED_AFTER_S
         is_due = self.needs_report or now_s - self.reported_s > REPORT_EVERY_S
         return is_due and not is_coming
 
@@ -82,7 +82,7 @@ class ServerDialog:
     @property
     def is_settled(self) -> bool:
         """Whether no report is being received, compared or applied."""
-        return self.intake is None and not self.missing
+        return self.receiver is None and not self.missing
 
 
 class Reports:
@@ -93,54 +93,54 @@ class Reports:
     ) -> None:
         self._state, self._view, self._healing, self._key = state, view, healing, key
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
-        self._dialogs: dict[ServerId, ServerDialog] = {}
+        self._sessions: dict[ServerId, ServerSession] = {}
         self.unclaimed = view.unclaimed
         self._claimed: dict[ChunkHandle, float] = {}  # unclaimed chunk -> when it was first seen committed
-        self._is_young = True  # some server has not yet sent this leader a full report
+        self._is_new_leader = True  # some server has not yet sent this leader a full report
 
     def reset(self) -> None:
-        self._dialogs.clear()
+        self._sessions.clear()
         self._claimed = {}
-        self._is_young = True
+        self._is_new_leader = True
 
-    def note_change(self, command: m.Message | None) -> None:
+    def record_change(self, command: m.Message | None) -> None:
         """Track the chunks of an applied commit while the leader is new.
 
         A server may have lost a chunk under the previous leader, and sent this leader its full report before the commit
         listed it as a replica. Unless another server has already reported the chunk, nothing else would detect the
         loss.
         """
-        if self._is_young and self._leadership.is_leader:
+        if self._is_new_leader and self._leadership.is_leader:
             for chunk in getattr(command, "chunks", ()):
                 if chunk.servers:
                     self.unclaimed.watch(chunk.handle)
 
-    def books(self) -> dict[ServerId, DeleteOrders]:
-        return {server_id: dialog.book for server_id, dialog in self._dialogs.items()}
+    def delete_queues(self) -> dict[ServerId, DeleteOrders]:
+        return {server_id: session.queue for server_id, session in self._sessions.items()}
 
     def confirmed(self) -> frozenset[ServerId]:
         """Return the servers whose replicas this leader has verified against a full report."""
-        return frozenset(server_id for server_id in self._dialogs if self.is_confirmed(server_id))
+        return frozenset(server_id for server_id in self._sessions if self.is_confirmed(server_id))
 
-    def unexplored(self) -> frozenset[ServerId]:
+    def unverified(self) -> frozenset[ServerId]:
         """Return the servers whose replicas may differ from the chunk map, e.g. after a restart with a disk missing."""
-        dialogs = self._dialogs.items()
-        return frozenset(server_id for server_id, it in dialogs if it.missing or not it.was_compared)
+        sessions = self._sessions.items()
+        return frozenset(server_id for server_id, it in sessions if it.missing or not it.was_compared)
 
     def is_confirmed(self, server_id: ServerId) -> bool:
-        dialog = self._dialogs.get(server_id)
-        return dialog is not None and dialog.is_confirmed
+        session = self._sessions.get(server_id)
+        return session is not None and session.is_confirmed
 
     def forget(self, server_id: ServerId) -> None:
         """Drop all soft state of a server that was removed from the registry."""
-        self._dialogs.pop(server_id, None)
+        self._sessions.pop(server_id, None)
         self.unclaimed.drop_server(server_id)
         self._healing.forget_server(server_id)
 
     @property
     def stray_count(self) -> int:
         """The number of replicas that were stored under a different master state."""
-        return sum(dialog.tally.stray_count for dialog in self._dialogs.values())
+        return sum(session.tally.stray_count for session in self._sessions.values())
 
     # --- registration -------------------------------------------------------------------------------
 
@@ -148,7 +148,7 @@ class Reports:
         """Register a chunk server; raise `InvalidArgument` if the request is invalid or a live server has its ID."""
         self._leadership.require()
         _check_registration(message)
-        self._refuse_twin(message)
+        self._reject_duplicate_id(message)
         known = self._state.server(message.server_id)
         wanted = (message.name, message.address, message.rack)
         if known is None or (known.name, known.address, known.rack) != wanted:
@@ -156,7 +156,7 @@ class Reports:
             await self._leadership.propose_or_raise(PutServer(message.server_id, *wanted))
             self._leadership.require()  # leadership may have changed during the proposal, which resets the view
             try:
-                self._refuse_twin(message)
+                self._reject_duplicate_id(message)
             except InvalidArgument:
                 if known is not None:  # the original registered during the proposal: restore its registry entry
                     await self._leadership.propose_or_raise(
@@ -167,21 +167,23 @@ class Reports:
         self._view.register(
             message.server_id, message.incarnation, message.address, message.capacity, now_s, message.level
         )
-        self._dialogs[message.server_id] = ServerDialog()
+        self._sessions[message.server_id] = ServerSession()
         self.unclaimed.drop_server(message.server_id)
         self._healing.forget_server(message.server_id)
         log.info("server_registered", server=message.name, address=message.address, id=message.server_id)
         return m.RegisterServerReply(self._config.name)
 
-    def _refuse_twin(self, message: m.RegisterServer) -> None:
-        twin = self._view.twin_of(message.server_id, message.incarnation, message.address, self._clock.monotonic())
-        if twin is None:
+    def _reject_duplicate_id(self, message: m.RegisterServer) -> None:
+        duplicate = self._view.duplicate_of(
+            message.server_id, message.incarnation, message.address, self._clock.monotonic()
+        )
+        if duplicate is None:
             return
-        log.error("server_twin_refused", server=message.name, address=message.address, runs_at=twin.address)
+        log.error("server_twin_refused", server=message.name, address=message.address, runs_at=duplicate.address)
         raise InvalidArgument(
             f"chunk server {message.name} at {message.address} has the same ID ({id_text(message.server_id)}) as the "
-            f"live server at {twin.address}: a data directory was copied, or one server was started twice. Stop one "
-            "of them; a copied data directory must be emptied before it can be used"
+            f"live server at {duplicate.address}: a data directory was copied, or one server was started twice. Stop "
+            "one of them; a copied data directory must be emptied before it can be used"
         )
 
     # --- heartbeats -----------------------------------------------------------------------------------
@@ -191,39 +193,39 @@ class Reports:
         self._leadership.require()
         _check_heartbeat(message)
         server_id, now_s = message.server_id, self._clock.monotonic()
-        self._clock.note(server_id, message.clock_ms)
-        dialog = self._dialogs.get(server_id)
+        self._clock.record(server_id, message.clock_ms)
+        session = self._sessions.get(server_id)
         is_forgotten = self._state.server(server_id) is None  # it may have reconnected while being removed
-        if dialog is None or is_forgotten or not self._view.heard(message, now_s):
+        if session is None or is_forgotten or not self._view.record_heartbeat(message, now_s):
             return m.HeartbeatReply(
                 must_register=True, must_report=False, level=self._state.level, clock_ms=self._clock.wall_ms()
             )
-        dialog.recent.note((replica.handle for replica in message.added), now_s, is_held=True)
-        dialog.recent.note(message.removed, now_s, is_held=False)
+        session.recent.record((replica.handle for replica in message.added), now_s, is_held=True)
+        session.recent.record(message.removed, now_s, is_held=False)
         for handle in message.removed:
             if handle in self.unclaimed or self._is_unknown(handle):
                 self.unclaimed.remove(server_id, handle)
-        if dialog.is_settled:
-            dialog.recent.forget_before(now_s - CHANGE_MEMORY_S)
-        await self._take_changes(message, dialog)
+        if session.is_settled:
+            session.recent.forget_before(now_s - CHANGE_MEMORY_S)
+        await self._apply_changes(message, session)
         has_ended = self._end_copies(message)
         if has_ended and self._healing.plan_more and len(self._healing.copies.of(server_id)) < COPIES_LOW:
             await self._healing.plan_more()  # otherwise the server would idle until the next repair run
         copies, rate_max = self._copy_orders(server_id) if self._leadership.is_leader else ((), 0)
         return m.HeartbeatReply(
             must_register=False,
-            must_report=dialog.must_report(now_s),
-            orders=self._orders(server_id, dialog),
+            must_report=session.must_report(now_s),
+            orders=self._orders(server_id, session),
             copies=copies,
             copy_rate_max=rate_max,
             level=self._state.level,
             clock_ms=self._clock.wall_ms(),
         )
 
-    async def _take_changes(self, message: m.Heartbeat, dialog: ServerDialog) -> None:
+    async def _apply_changes(self, message: m.Heartbeat, session: ServerSession) -> None:
         """Apply to the state a server's added and removed replicas, and those missing from its last report."""
-        server_id, gone, missing = message.server_id, self._gone(message.server_id, dialog), dialog.missing
-        changes = self._additions(server_id, dialog, message.added)
+        server_id, gone, missing = message.server_id, self._gone(message.server_id, session), session.missing
+        changes = self._additions(server_id, session, message.added)
         changes += self._removals(server_id, [*message.removed, *gone])
         try:
             await self.correct(server_id, changes)
@@ -233,26 +235,26 @@ class Reports:
         garbage = [handle for handle in message.removed if self._state.chunks.is_garbage(handle)]
         for batch in batches(garbage):
             await self._leadership.propose_or_raise(ForgetGarbage(server_id, tuple(batch)))
-        dialog.book.confirm(message.removed)
+        session.queue.confirm(message.removed)
 
     def _additions(
-        self, server_id: ServerId, dialog: ServerDialog, added: Sequence[ReplicaReport], page: int = NO_PAGE
+        self, server_id: ServerId, session: ServerSession, added: Sequence[ReplicaReport], page: int = NO_PAGE
     ) -> list[ReplicaChange]:
         """Classify a server's replicas, queue delete orders as needed, and return corrections to the chunk map."""
         changes = []
-        verdicts = [self._judge(server_id, replica) for replica in added]
-        dialog.tally.note(page, verdicts)
+        verdicts = [self._classify(server_id, replica) for replica in added]
+        session.tally.record(page, verdicts)
         for replica, verdict in zip(added, verdicts, strict=True):
             if verdict in UNCLAIMED or replica.handle in self.unclaimed:
-                self.unclaimed.note(server_id, replica.handle, replica.length)
+                self.unclaimed.record(server_id, replica.handle, replica.length)
             if verdict is Verdict.LIST and self._is_unlisted(server_id, replica.handle):
                 continue
             if verdict in (Verdict.KEEP, Verdict.LIST):
-                dialog.book.confirm((replica.handle,))  # a pending order was for a bad replica, since replaced
-            if verdict is Verdict.LIST and not dialog.recent.was_removed(replica.handle):
+                session.queue.confirm((replica.handle,))  # a pending order was for a bad replica, since replaced
+            if verdict is Verdict.LIST and not session.recent.was_removed(replica.handle):
                 changes.append(ReplicaChange(replica.handle, True, replica.length, replica.crc))
             elif verdict.is_delete:
-                self._order_deletion(dialog, replica, verdict)
+                self._order_deletion(session, replica, verdict)
                 changes += self._removals(server_id, [replica.handle])  # a stale replica stops counting immediately
         if foreign := verdicts.count(Verdict.FOREIGN):
             log.error("foreign_replicas_kept", server_id=server_id, count=foreign, born_ms=self._state.born_ms)
@@ -268,17 +270,17 @@ class Reports:
             ReplicaChange(handle, False) for handle, chunk in chunks if chunk is not None and server_id in chunk.servers
         ]
 
-    def _gone(self, server_id: ServerId, dialog: ServerDialog) -> list[ChunkHandle]:
+    def _gone(self, server_id: ServerId, session: ServerSession) -> list[ChunkHandle]:
         """Pop one heartbeat's worth of the replicas that were missing from the server's last report.
 
         Replicas that a heartbeat has added since then are not missing and are skipped.
         """
-        if dialog.heartbeats_awaited > 0:
-            dialog.heartbeats_awaited -= 1
-        if dialog.heartbeats_awaited > 0 or not dialog.missing:
+        if session.heartbeats_awaited > 0:
+            session.heartbeats_awaited -= 1
+        if session.heartbeats_awaited > 0 or not session.missing:
             return []
-        taken = [dialog.missing.popleft() for _ in range(min(len(dialog.missing), m.HEARTBEAT_CHANGES_MAX))]
-        gone = [handle for handle in taken if not dialog.recent.was_added(handle)]
+        taken = [session.missing.popleft() for _ in range(min(len(session.missing), m.HEARTBEAT_CHANGES_MAX))]
+        gone = [handle for handle in taken if not session.recent.was_added(handle)]
         if gone:
             log.warning("replicas_missing", server_id=server_id, count=len(gone))
         return gone
@@ -289,25 +291,25 @@ class Reports:
         A replica can be deleted while the command that adds it is in flight. The heartbeat that reports the deletion
         then finds nothing to remove from the map, so this method checks again afterwards.
         """
-        dialog = self._dialogs.get(server_id)
+        session = self._sessions.get(server_id)
         try:
             for batch in batches(changes):
                 await self._leadership.propose_or_raise(ChangeReplicas(server_id, tuple(batch)))
         except BaseException:
-            if dialog is not None and any(change.is_added for change in changes):
-                dialog.needs_report = True  # the additions may still be applied later, without the check below
+            if session is not None and any(change.is_added for change in changes):
+                session.needs_report = True  # the additions may still be applied later, without the check below
             raise
         listed = (change.handle for change in changes if change.is_added)
-        gone = [] if dialog is None else [handle for handle in listed if dialog.recent.was_removed(handle)]
+        gone = [] if session is None else [handle for handle in listed if session.recent.was_removed(handle)]
         for batch in batches(self._removals(server_id, gone)):
             await self._leadership.propose_or_raise(ChangeReplicas(server_id, tuple(batch)))
 
     # --- classification and delete orders -------------------------------------------------------------
 
-    def _judge(self, server_id: ServerId, replica: ReplicaReport) -> Verdict:
+    def _classify(self, server_id: ServerId, replica: ReplicaReport) -> Verdict:
         if self._state.tails.of_handle(replica.handle) is not None:
             return Verdict.YOUNG  # published from a tail that is being sealed; the commit is pending
-        return judge(
+        return classify(
             replica,
             server_id,
             self._state.chunk(replica.handle),
@@ -317,25 +319,25 @@ class Reports:
             is_given_up=self._state.is_given_up(replica.handle),
         )
 
-    def _order_deletion(self, dialog: ServerDialog, replica: ReplicaReport, verdict: Verdict) -> None:
+    def _order_deletion(self, session: ServerSession, replica: ReplicaReport, verdict: Verdict) -> None:
         wait_s = self._config.garbage_grace_s if verdict is Verdict.GARBAGE else 0.0
-        if wait_s and dialog.book.room < ORDERS_WAITING_MAX // 2:
+        if wait_s and session.queue.room < ORDERS_WAITING_MAX // 2:
             return  # leave room for orders without a grace period; the garbage task queues this one again
-        dialog.book.add(replica, self._clock.monotonic() + wait_s)
+        session.queue.add(replica, self._clock.monotonic() + wait_s)
 
-    async def settle_unclaimed(self) -> None:
+    async def recheck_unclaimed(self) -> None:
         """Recheck uncommitted chunks: stop tracking committed ones, and order the deletion of abandoned ones."""
         claimed: dict[ChunkHandle, float] = {}
         now_s = self._clock.monotonic()
         found_by_s = now_s - HEARTBEATS_AWAITED * self._config.heartbeat_interval_s
-        if self._is_young:
-            explored = self._dialogs.keys() - self.unexplored()
-            self._is_young = not all(server.server_id in explored for server in self._state.servers())
-        for handles in self.unclaimed.slices(JUDGED_PER_SLICE):
+        if self._is_new_leader:
+            verified = self._sessions.keys() - self.unverified()
+            self._is_new_leader = not all(server.server_id in verified for server in self._state.servers())
+        for handles in self.unclaimed.slices(CLASSIFIED_PER_SLICE):
             for handle in handles:
                 if (chunk := self._state.chunk(handle)) is not None:
                     since_s = self._claimed.get(handle, now_s)
-                    if since_s <= found_by_s and self._doubt_silent(handle, chunk.servers):
+                    if since_s <= found_by_s and self._mark_unreported_missing(handle, chunk.servers):
                         self.unclaimed.drop(handle)  # all of its servers should have reported it by now
                     else:
                         claimed[handle] = since_s
@@ -348,48 +350,48 @@ class Reports:
                 replica = ReplicaReport(handle, 0, 0)
                 if is_given_up:  # orphans are left to full reports, which can detect mass orphaning (ReportTally)
                     for server_id in holders:
-                        if (dialog := self._dialogs.get(server_id)) is not None:
-                            self._order_deletion(dialog, replica, Verdict.GIVEN_UP)
+                        if (session := self._sessions.get(server_id)) is not None:
+                            self._order_deletion(session, replica, Verdict.GIVEN_UP)
             await asyncio.sleep(0)
         self._claimed = claimed
 
     def _is_unknown(self, handle: ChunkHandle) -> bool:
         return self._state.chunk(handle) is None and not self._state.chunks.is_garbage(handle)
 
-    def _doubt_silent(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> bool:
+    def _mark_unreported_missing(self, handle: ChunkHandle, servers: Iterable[ServerId]) -> bool:
         """Mark a committed chunk as missing on servers that have not reported it; return False to be retried later.
 
         A commit lists the servers that the chunk was written to, but a disk may have failed since. The server reported
         that loss while the chunk was not yet in the map, so the report had no effect.
         """
         known = self.unclaimed.servers_of(handle)
-        silent = [] if self.unclaimed.is_partial else [server_id for server_id in servers if server_id not in known]
-        dialogs = [dialog for server_id in silent if (dialog := self._dialogs.get(server_id)) is not None]
-        if any(dialog.intake is not None and dialog.intake.is_complete for dialog in dialogs):
+        unreported = [] if self.unclaimed.is_partial else [server_id for server_id in servers if server_id not in known]
+        sessions = [session for server_id in unreported if (session := self._sessions.get(server_id)) is not None]
+        if any(session.receiver is not None and session.receiver.is_complete for session in sessions):
             return False  # a comparison is in progress and may be using the map from before the commit
-        for dialog in dialogs:
-            if dialog.intake is None and not dialog.needs_report:  # otherwise the next comparison finds it
-                dialog.missing.append(handle)
-                dialog.heartbeats_awaited = HEARTBEATS_AWAITED
+        for session in sessions:
+            if session.receiver is None and not session.needs_report:  # otherwise the next comparison finds it
+                session.missing.append(handle)
+                session.heartbeats_awaited = HEARTBEATS_AWAITED
         return True
 
-    def _orders(self, server_id: ServerId, dialog: ServerDialog) -> tuple[DeleteReplica, ...]:
+    def _orders(self, server_id: ServerId, session: ServerSession) -> tuple[DeleteReplica, ...]:
         """Return the delete orders that are due, rechecking each so that a newly committed chunk is not deleted."""
         if not self._leadership.is_leader:
             return ()
-        now_s, has_masses = self._clock.monotonic(), dialog.tally.has_masses
+        now_s, has_too_many_orphans = self._clock.monotonic(), session.tally.has_too_many_orphans
 
         def is_wanted(replica: ReplicaReport) -> bool | None:
-            verdict = self._judge(server_id, replica)
-            if verdict is Verdict.ORPHAN and has_masses:
+            verdict = self._classify(server_id, replica)
+            if verdict is Verdict.ORPHAN and has_too_many_orphans:
                 return False
             if verdict is Verdict.STALE and not self._is_live(replica.handle, but=server_id):
                 return False  # it may be the only remaining copy of the data
             if verdict.is_delete or not self._healing.trims.is_due(server_id, replica.handle, now_s):
                 return verdict.is_delete
-            return self.is_spare(server_id, replica.handle, (Liveness.ALIVE,)) or None  # SurplusDuty cancels it
+            return self.is_spare(server_id, replica.handle, (Liveness.ALIVE,)) or None  # SurplusTask cancels it
 
-        return tuple(DeleteReplica(handle) for handle in dialog.book.take_due(now_s, m.ORDERS_MAX, is_wanted))
+        return tuple(DeleteReplica(handle) for handle in session.queue.take_due(now_s, m.ORDERS_MAX, is_wanted))
 
     def _is_live(self, handle: ChunkHandle, *, but: ServerId) -> bool:
         """Return whether a live server other than `but` has a valid replica of the chunk."""
@@ -401,9 +403,9 @@ class Reports:
         self,
         server_id: ServerId,
         handle: ChunkHandle,
-        good_ones: Collection[Liveness] = (Liveness.ALIVE, Liveness.LATE),
+        accepted: Collection[Liveness] = (Liveness.ALIVE, Liveness.LATE),
     ) -> bool:
-        """Return whether other confirmed servers with a liveness in `good_ones` meet the chunk's replication goal."""
+        """Return whether other confirmed servers with a liveness in `accepted` meet the chunk's replication goal."""
         chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
         if chunk is None:
             return False  # garbage or never committed: other rules apply
@@ -411,7 +413,7 @@ class Reports:
         for other in chunk.servers:
             server = self._state.server(other)
             is_kept = server is not None and not server.is_leaving and other != server_id and self.is_confirmed(other)
-            good += is_kept and self._view.liveness(other, now_s) in good_ones
+            good += is_kept and self._view.liveness(other, now_s) in accepted
         return good >= chunk.goal
 
     # --- copy orders ----------------------------------------------------------------------------------
@@ -423,16 +425,16 @@ class Reports:
         name = "?" if server is None else server.name
         finished = healing.copies.finish(server_id, (replica.handle for replica in message.added))
         for order in finished:
-            healing.meter(order).note(order.plan.chunk.length, now_s)
-            if order.plan.relieved is not None and len(healing.reliefs) < RELIEFS_MAX:
-                healing.reliefs[order.plan.handle] = order.plan.relieved
+            healing.meter(order).record(order.plan.chunk.length, now_s)
+            if order.plan.move_source is not None and len(healing.move_sources) < MOVE_SOURCES_MAX:
+                healing.move_sources[order.plan.handle] = order.plan.move_source
             log.debug("copy_done", handle=order.plan.handle, server=name)
         failed = healing.copies.fail(server_id, message.copy_failures, now_s)
         for order in failed:
             healing.meter(order).failed_count += 1
             text = next((f.text for f in message.copy_failures if f.handle == order.plan.handle), "")
             log.warning("copy_failed", handle=order.plan.handle, server=name, reason=text)
-        healing.copies.mention(server_id, message.copying, now_s)
+        healing.copies.acknowledge(server_id, message.copying, now_s)
         for handle in message.removed:
             healing.trims.drop(server_id, handle)
         return bool(finished or failed)
@@ -440,8 +442,8 @@ class Reports:
     def _copy_orders(self, server_id: ServerId) -> tuple[tuple[CopyReplica, ...], int]:
         """Return the copy orders for the next reply and their rate limit in bytes per second."""
         orders = self._healing.copies.of(server_id)
-        is_gentle = bool(orders) and not any(order.plan.work is Work.COPY for order in orders)
-        rate = self._config.balance_rate if is_gentle else self._config.repair_rate
+        is_low_priority = bool(orders) and not any(order.plan.work is Work.COPY for order in orders)
+        rate = self._config.balance_rate if is_low_priority else self._config.repair_rate
         expires_ms = self._clock.wall_ms() + round(self._config.token_lifetime_s * 1000)
         due = []
         for plan in (order.plan for order in self._healing.copies.take_due(server_id)):
@@ -459,33 +461,33 @@ class Reports:
         if len(message.replicas) > m.REPORT_PAGE_MAX:
             raise InvalidArgument(f"a chunk report page may contain at most {m.REPORT_PAGE_MAX} replicas")
         server = self._view.known(message.server_id, message.incarnation)
-        dialog = self._dialogs.get(message.server_id)
-        if server is None or dialog is None:
+        session = self._sessions.get(message.server_id)
+        if server is None or session is None:
             raise InvalidArgument(
                 "this chunk server is not registered with the leader; it must register before it reports"
             )
         now_s = self._clock.monotonic()
         self._view.touch(server, now_s)
-        if message.page == 0 and (dialog.intake is None or dialog.intake.report_id != message.report_id):
-            dialog.intake = ReportIntake(message.report_id, now_s)
-        if dialog.intake is None:
+        if message.page == 0 and (session.receiver is None or session.receiver.report_id != message.report_id):
+            session.receiver = ReportReceiver(message.report_id, now_s)
+        if session.receiver is None:
             raise InvalidArgument(f"chunk report {message.report_id} did not begin at page 0; start it again")
         try:
-            dialog.intake.accept(message, now_s)
+            session.receiver.accept(message, now_s)
         except InvalidArgument:
-            dialog.intake, dialog.needs_report = None, True
+            session.receiver, session.needs_report = None, True
             raise
         await self._leadership.barrier(deadline)  # only an up-to-date state may classify a chunk as an orphan
         changes: list[ReplicaChange] = []
-        dialog.tally.begin(message.page)
-        for start in range(0, len(message.replicas), JUDGED_PER_SLICE):
-            part = message.replicas[start : start + JUDGED_PER_SLICE]
-            changes += self._additions(message.server_id, dialog, part, message.page)
+        session.tally.begin(message.page)
+        for start in range(0, len(message.replicas), CLASSIFIED_PER_SLICE):
+            part = message.replicas[start : start + CLASSIFIED_PER_SLICE]
+            changes += self._additions(message.server_id, session, part, message.page)
             await asyncio.sleep(0)
         await self.correct(message.server_id, changes)
         if message.is_last:
-            dialog.needs_report, dialog.reported_s = False, now_s
-        return m.ChunkReportReply(self._orders(message.server_id, dialog))
+            session.needs_report, session.reported_s = False, now_s
+        return m.ChunkReportReply(self._orders(message.server_id, session))
 
     async def compare_next(self) -> bool:
         """Compare one completed report with the chunk map; return False if there is none.
@@ -493,29 +495,31 @@ class Reports:
         The map is scanned in slices. A replica that is in the map but not in the report counts as missing only after
         two more heartbeats.
         """
-        dialogs = self._dialogs.items()
+        sessions = self._sessions.items()
         complete = (
-            (known, dialog, dialog.intake) for known, dialog in dialogs if dialog.intake and dialog.intake.is_complete
+            (known, session, session.receiver)
+            for known, session in sessions
+            if session.receiver and session.receiver.is_complete
         )
         found = next(complete, None)
         if found is None:
             return False
-        server_id, dialog, intake = found
+        server_id, session, receiver = found
         missing: deque[ChunkHandle] = deque()
         pause_at = self._clock.monotonic() + SLICE_S
         for handles in self._state.chunks.handles_on(server_id):  # about 0.5 ms per batch at a million chunks
             for start in range(0, len(handles) or 1, SLICE_STEPS):
                 part = handles[start : start + SLICE_STEPS]
-                missing.extend(handle for handle in part if handle not in intake.handles)
+                missing.extend(handle for handle in part if handle not in receiver.handles)
                 if self._clock.monotonic() >= pause_at:
                     await asyncio.sleep(0)
                     pause_at = self._clock.monotonic() + SLICE_S
-        if dialog.intake is intake:  # no newer report has started in the meantime
-            dialog.intake = None
-            dialog.missing = missing
-            dialog.was_compared = True
-            dialog.heartbeats_awaited = HEARTBEATS_AWAITED
-            log.info("report_compared", server_id=server_id, replicas=len(intake.handles), not_found=len(missing))
+        if session.receiver is receiver:  # no newer report has started in the meantime
+            session.receiver = None
+            session.missing = missing
+            session.was_compared = True
+            session.heartbeats_awaited = HEARTBEATS_AWAITED
+            log.info("report_compared", server_id=server_id, replicas=len(receiver.handles), not_found=len(missing))
         return True
 
 

@@ -22,14 +22,14 @@ from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
 from dfs.log import get_logger, unexpected
 from dfs.master.administration import MasterAdmin, ServerAdministration
 from dfs.master.chunk_locator import ChunkLocator, server_info
-from dfs.master.cluster_clock import ClocksDuty, ClusterClock
+from dfs.master.cluster_clock import ClocksTask, ClusterClock
 from dfs.master.diagnosis import Diagnosis
-from dfs.master.healing.copies import Healing
-from dfs.master.healing.duties import BalanceDuty, Ordering, RepairDuty, ReplacedDuty, SurplusDuty
 from dfs.master.healing.monitor import ReplicationMonitor
-from dfs.master.healing.servers import ClusterView, Liveness, ServerView, replaced_ones
+from dfs.master.healing.orders import Healing
+from dfs.master.healing.servers import ClusterView, Liveness, ServerView, replaced_servers
 from dfs.master.healing.status import healing_status, server_mode
-from dfs.master.inline import InlineChunks, InlineDuty
+from dfs.master.healing.tasks import BalanceTask, CopyScheduler, RepairTask, ReplacedServersTask, SurplusTask
+from dfs.master.inline import InlineChunks, InlineTask
 from dfs.master.leadership import Leadership
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ProposalQueue, ReadIndexQueue
@@ -87,7 +87,7 @@ class MasterService:
         self.upgrade = UpgradeCoordinator(config, state, view, leadership, replicated)
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self._changes = RecentChanges(feed, leadership, clock)
-        state.on_change = self._note_change
+        state.on_change = self._record_change
         self.writers = OpenWrites(state, reports, leadership, clock)
         self._read_queue = ReadIndexQueue(leadership, self.meter, state.followed)
         self._proposals = ProposalQueue(leadership, self.tails, state, self.meter)
@@ -95,7 +95,7 @@ class MasterService:
         self._reads = self._make_reads()
         self._handlers = self._make_handlers(MasterAdmin(replicated, leadership))
         self.short_ways = {  # for the most frequent client requests
-            kind.type_code: self._read_queue.short_way(kind, self._reads[kind], self._is_plain)
+            kind.type_code: self._read_queue.short_way(kind, self._reads[kind], self._is_fast_path_eligible)
             for kind in (m.Stat, m.Locate)
         }
 
@@ -121,9 +121,9 @@ class MasterService:
             m.GetLock: self.state.get_lock,
             m.ListLocks: self.state.list_locks,
             m.FindFiles: self.state.find_files,
-            m.Locate: lambda message: self._access.locate(message, hears_servers=self.leadership.is_leader),
-            m.LocateMany: lambda message: self._access.locate_many(message, hears_servers=self.leadership.is_leader),
-            m.LocateFiles: lambda message: self._access.locate_files(message, hears_servers=self.leadership.is_leader),
+            m.Locate: lambda message: self._access.locate(message, has_heartbeats=self.leadership.is_leader),
+            m.LocateMany: lambda message: self._access.locate_many(message, has_heartbeats=self.leadership.is_leader),
+            m.LocateFiles: lambda message: self._access.locate_files(message, has_heartbeats=self.leadership.is_leader),
         }
 
     def _make_handlers(self, admin: MasterAdmin) -> dict[type[m.Message], Handler]:
@@ -159,9 +159,9 @@ class MasterService:
         """The message types that a master accepts. Any other type is a protocol error."""
         return frozenset((*self._reads, *MUTATIONS, *self._handlers))
 
-    def _note_change(self, command: m.Message | None) -> None:
-        self._changes.note(command)
-        self.reports.note_change(command)
+    def _record_change(self, command: m.Message | None) -> None:
+        self._changes.record(command)
+        self.reports.record_change(command)
 
     def on_leadership(self, is_leader: bool) -> None:
         """Reset the soft state about chunk servers and writers when this master gains or loses leadership."""
@@ -174,17 +174,19 @@ class MasterService:
         self.monitor.reset()
         self.writers.reset()
 
-    def healing_duties(self) -> list[RepairDuty | SurplusDuty | BalanceDuty | ReplacedDuty | InlineDuty | ClocksDuty]:
+    def healing_tasks(
+        self,
+    ) -> list[RepairTask | SurplusTask | BalanceTask | ReplacedServersTask | InlineTask | ClocksTask]:
         """Return the leader's healing and inline chunk tasks, followed by the clock polling task."""
         state, monitor, leadership = self.state, self.monitor, self.leadership
-        ordering = Ordering(state, monitor, self._rng)
+        scheduler = CopyScheduler(state, monitor, self._rng)
         return [
-            RepairDuty(state, monitor, ordering),
-            SurplusDuty(state, monitor, self.reports, leadership),
-            BalanceDuty(state, monitor, leadership, ordering),
-            ReplacedDuty(self._config, state, self.view, self.administration.removal, self._clock),
-            InlineDuty(self.inline, state),
-            ClocksDuty(self._config, self.name, self._key, self._clock),
+            RepairTask(state, monitor, scheduler),
+            SurplusTask(state, monitor, self.reports, leadership),
+            BalanceTask(state, monitor, leadership, scheduler),
+            ReplacedServersTask(self._config, state, self.view, self.administration.removal, self._clock),
+            InlineTask(self.inline, state),
+            ClocksTask(self._config, self.name, self._key, self._clock),
         ]
 
     def handle(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
@@ -192,7 +194,7 @@ class MasterService:
         read = self._reads.get(type(message))
         if read is not None:
             if not getattr(message, "takes_inline", True):
-                return self.inline.told(
+                return self.inline.without_inline(
                     lambda: self._read_queue.wait(message, read, context.deadline), context.deadline
                 )
             return self._read_queue.wait(message, read, context.deadline)
@@ -216,7 +218,7 @@ class MasterService:
         self._knows_level = True
         return await self._propose(message, deadline)
 
-    def _is_plain(self, message: m.Stat | m.Locate) -> bool:
+    def _is_fast_path_eligible(self, message: m.Stat | m.Locate) -> bool:
         """Return whether a read can take the fast path, which only confirms leadership and reads the state.
 
         Clients without inline support never can, because inline chunks may be committed during the confirmation.
@@ -286,19 +288,19 @@ class MasterService:
         return self._listed(message.path, *page)
 
     def _listed(self, path: str, entries: tuple[FileStatus, ...], has_more: bool) -> m.Message:
-        return m.ListDirectoryReply(self.tails.counted_in(path, entries), has_more)
+        return m.ListDirectoryReply(self.tails.with_tail_sizes(path, entries), has_more)
 
     async def _survey(self, message: m.SurveyFiles, context: RequestContext) -> m.Message:
         if message.takes_inline:
             return await self._diagnosis.survey(message, context)
-        return await self.inline.told(lambda: self._diagnosis.survey(message, context), context.deadline)
+        return await self.inline.without_inline(lambda: self._diagnosis.survey(message, context), context.deadline)
 
     def cluster_view(self) -> m.GetClusterStatusReply:
         """Return this master's current view of the cluster. It is only meaningful on the leader."""
         now_s = self._clock.monotonic()
         servers = self.state.servers()
         live = self.view.offered((server.server_id for server in servers), now_s)
-        replaced = replaced_ones(servers, self.view)  # hidden, because the same daemon now runs with new disks
+        replaced = replaced_servers(servers, self.view)  # hidden, because the same daemon now runs with new disks
         unclaimed, stored_size = self.reports.unclaimed.space(lambda handle: self.state.chunk(handle) is not None)
         space = msgspec.structs.replace(
             self.state.space(live), unclaimed_count=unclaimed, unclaimed_stored_size=stored_size
@@ -337,7 +339,7 @@ class MasterService:
             left_count,
             left_size,
             survey.stored[server.server_id] if survey is not None else 0,
-            round(seen.pace.wait_ms),
+            round(seen.latency.wait_ms),
             seen.unexpected_count,
             seen.level,
             self._clock.ahead_ms(server.server_id),

@@ -42,13 +42,13 @@ PUBLISH_TIMEOUT_S = 30.0  # covers reading, verifying, writing and fsyncing a wh
 SEAL_TOKEN_MS = 600_000
 IDLE_S = 60.0  # seal a tail after this long without appends, so that the masters know its length
 SEARCH_EVERY_S = 60.0  # interval between cluster-wide searches for an imported tail that its chain does not have
-SEALS_PER_TURN = 20  # the rest wait for the next run
-APPENDER_SILENT_MS = 24 * 60 * 60 * 1000  # an appender that was never closed expires after this idle time
+SEALS_PER_RUN = 20  # the rest wait for the next run
+APPENDER_IDLE_MS = 24 * 60 * 60 * 1000  # an appender that was never closed expires after this idle time
 FORGET_BATCH = 1000  # appenders expired per command
 FORGET_EVERY = 60  # runs between two checks for expired appenders
 HELD_PAUSE_S = 0.02  # polling interval while a pending mutation blocks new tails on a path
-LEFT_OUT_EVERY_S = 60.0  # retry interval for publishing a tail on a server that missed the seal
-COPIES_MIN = 2  # a server keeps its tail until the sealed chunk has this many live replicas, or its goal
+MISSED_SEAL_RETRY_S = 60.0  # retry interval for publishing a tail on a server that missed the seal
+REPLICAS_MIN = 2  # a server keeps its tail until the sealed chunk has this many live replicas, or its goal
 
 T = TypeVar("T", bound=m.Message)
 S = TypeVar("S", m.FenceTailReply, m.PublishTailReply)
@@ -75,7 +75,7 @@ class TailCoordinator:
         self._seen: dict[ChunkHandle, tuple[int, float]] = {}  # length reported by the head, and when it changed
         self._searched: dict[ChunkHandle, float] = {}  # time of the last search for an imported tail
         self._held: Counter[str] = Counter()  # paths with pending mutations: no new tails at or below them
-        self._left_out: dict[tuple[ChunkHandle, ServerId], float] = {}  # tails that missed the seal -> next attempt
+        self._missed_seals: dict[tuple[ChunkHandle, ServerId], float] = {}  # tails that missed the seal -> next attempt
 
     # --- requests -------------------------------------------------------------------------------------
 
@@ -86,10 +86,10 @@ class TailCoordinator:
             await self._leadership.barrier(deadline)
             message = self._state.followed(message)
             await self._wait_free(message.path, deadline)
-            async with self._turn(message.path):
+            async with self._file_lock(message.path):
                 self._check_identity(message)
                 tail = self._state.tails.at(message.path)
-                if tail is not None and (tail.handle == message.broken or not self._is_served(tail)):
+                if tail is not None and (tail.handle == message.broken or not self._is_chain_healthy(tail)):
                     await self._seal(tail)
                     tail = None
                 if tail is None:
@@ -110,15 +110,15 @@ class TailCoordinator:
         """Seal a file's tail for an administrator, or discard it on request if no server can seal it."""
         await self._leadership.barrier(deadline)
         message = self._state.followed(message)
-        async with self._turn(message.path):
+        async with self._file_lock(message.path):
             size = self._state.stat(message.path).size
             tail = self._state.tails.at(message.path)
             if tail is None:
                 return m.EndTailReply("none", 0, 0, ())
             self._searched.pop(tail.handle, None)
-            told, _ = self._seen.get(tail.handle, (0, 0.0))
+            reported, _ = self._seen.get(tail.handle, (0, 0.0))
             names = tuple(server.name for known in tail.servers if (server := self._state.server(known)) is not None)
-            is_given_up = False
+            is_discarded = False
             try:
                 await self._seal(tail)
             except errors.NotEnoughServers as error:
@@ -127,11 +127,11 @@ class TailCoordinator:
                         f"{error.message}. If no server has the data any more, run: dfs admin seal FILE --discard"
                     ) from None
                 if not message.is_forced or not await self._seal_copies(tail):
-                    is_given_up = await self._give_up(tail, max(0, told), asked_by, is_forced=message.is_forced)
+                    is_discarded = await self._discard(tail, max(0, reported), asked_by, is_forced=message.is_forced)
             added = self._state.stat(message.path).size - size
-            return m.EndTailReply("given_up" if is_given_up else "sealed", added, max(0, told), names)
+            return m.EndTailReply("given_up" if is_discarded else "sealed", added, max(0, reported), names)
 
-    async def _give_up(self, tail: TailRecord, told: int, asked_by: str, *, is_forced: bool) -> bool:
+    async def _discard(self, tail: TailRecord, reported: int, asked_by: str, *, is_forced: bool) -> bool:
         """Discard a tail and its data; return False if it was sealed in the meantime.
 
         If every server of the chain confirms that it does not have the tail, none can acknowledge a record for it,
@@ -140,8 +140,10 @@ class TailCoordinator:
         be on any server, so all servers are asked.
         """
         others = self._outside(tail) if self._is_imported(tail) else []
-        words = await asyncio.gather(*(self._why_unsure(tail, server_id) for server_id in (*tail.servers, *others)))
-        unsure = [why for why in words if why]
+        reasons = await asyncio.gather(
+            *(self._why_may_have_tail(tail, server_id) for server_id in (*tail.servers, *others))
+        )
+        unsure = [why for why in reasons if why]
         if unsure and not is_forced:
             raise errors.Conflict(
                 f"records appended to {shown(tail.path)} may still be on these servers: {'; '.join(unsure)}. Repair "
@@ -155,13 +157,13 @@ class TailCoordinator:
             "tail_given_up",
             path=tail.path,
             handle=tail.handle,
-            reported_length=told,
+            reported_length=reported,
             asked_by=asked_by,
             unsure="; ".join(unsure) or None,
         )
         return True
 
-    async def _why_unsure(self, tail: TailRecord, server_id: ServerId) -> str:
+    async def _why_may_have_tail(self, tail: TailRecord, server_id: ServerId) -> str:
         """Return why this server may still have the tail, or an empty string if it confirms that it does not."""
         server = self._state.server(server_id)
         if server is None:
@@ -179,7 +181,7 @@ class TailCoordinator:
 
     async def seal(self, path: str, handle: ChunkHandle) -> None:
         """Seal a tail unless it is already sealed; raise `NotEnoughServers` if its servers are unavailable."""
-        async with self._turn(path):
+        async with self._file_lock(path):
             tail = self._state.tails.at(path)
             if tail is not None and tail.handle == handle:
                 await self._seal(tail)
@@ -196,18 +198,18 @@ class TailCoordinator:
                 is_restarted = before is not None and before < 0  # sticky: later reports from the head do not clear it
                 if before != tail.length and not is_restarted:
                     self._seen[tail.handle] = (tail.length, now_s)
-        over = [tail.handle for tail in held if self._is_over(tail.handle)]
+        over = [tail.handle for tail in held if self._is_finished(tail.handle)]
         needed = {handle for handle in over if self._is_needed(handle, message.server_id)}
         for handle in needed:
-            self._left_out.setdefault((handle, message.server_id), now_s)
+            self._missed_seals.setdefault((handle, message.server_id), now_s)
         return m.TailReportReply(tuple(handle for handle in over if handle not in needed))
 
-    def counted_in(self, directory: str, entries: tuple[FileStatus, ...]) -> tuple[FileStatus, ...]:
+    def with_tail_sizes(self, directory: str, entries: tuple[FileStatus, ...]) -> tuple[FileStatus, ...]:
         """Add the last reported length of open tails to listed file sizes. Unlike `stat`, this may lag by seconds."""
-        told = {tail.path: self._seen.get(tail.handle, (0, 0.0))[0] for tail in self._state.tails.below(directory)}
-        if not any(length > 0 for length in told.values()):
+        reported = {tail.path: self._seen.get(tail.handle, (0, 0.0))[0] for tail in self._state.tails.below(directory)}
+        if not any(length > 0 for length in reported.values()):
             return entries
-        lengths = (max(0, told.get(join(directory, entry.path), 0)) for entry in entries)
+        lengths = (max(0, reported.get(join(directory, entry.path), 0)) for entry in entries)
         return tuple(
             msgspec.structs.replace(entry, size=entry.size + length) if length else entry
             for entry, length in zip(entries, lengths, strict=True)
@@ -219,7 +221,7 @@ class TailCoordinator:
         found = []
         for tail in self._state.tails.all():
             length, changed_s = self._seen.get(tail.handle, (0, now_s))
-            if not self._is_served(tail):
+            if not self._is_chain_healthy(tail):
                 found.append((tail, "a server in its chain is dead, draining or in maintenance"))
             elif length < 0:
                 found.append((tail, "a server in its chain restarted"))
@@ -230,7 +232,7 @@ class TailCoordinator:
         self._seen = {handle: seen for handle, seen in self._seen.items() if self._state.tails.of_handle(handle)}
         return found
 
-    def _is_over(self, handle: ChunkHandle) -> bool:
+    def _is_finished(self, handle: ChunkHandle) -> bool:
         state = self._state
         if state.tails.of_handle(handle) is not None:
             return False
@@ -246,19 +248,21 @@ class TailCoordinator:
         chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
         if chunk is None or server_id in chunk.servers:
             return False
-        heard = (other for other in chunk.servers if self._view.get(other) is not None)  # registered with this leader
-        live = sum(self._view.liveness(other, now_s) is not Liveness.DEAD for other in heard)
-        return live < min(chunk.goal, COPIES_MIN)
+        registered = (
+            other for other in chunk.servers if self._view.get(other) is not None
+        )  # registered with this leader
+        live = sum(self._view.liveness(other, now_s) is not Liveness.DEAD for other in registered)
+        return live < min(chunk.goal, REPLICAS_MIN)
 
-    async def take_left_out(self) -> None:
+    async def recover_missed_seals(self) -> None:
         """Publish tails as replicas on servers that missed the seal, if the chunk has too few replicas."""
         now_s = self._clock.monotonic()
-        self._left_out = {item: at_s for item, at_s in self._left_out.items() if self._is_needed(*item)}
-        due = [item for item, at_s in self._left_out.items() if at_s <= now_s][:SEALS_PER_TURN]
-        self._left_out.update(dict.fromkeys(due, now_s + LEFT_OUT_EVERY_S))
-        await asyncio.gather(*(self._take_left_out(*item) for item in due))
+        self._missed_seals = {item: at_s for item, at_s in self._missed_seals.items() if self._is_needed(*item)}
+        due = [item for item, at_s in self._missed_seals.items() if at_s <= now_s][:SEALS_PER_RUN]
+        self._missed_seals.update(dict.fromkeys(due, now_s + MISSED_SEAL_RETRY_S))
+        await asyncio.gather(*(self._recover_missed_seal(*item) for item in due))
 
-    async def _take_left_out(self, handle: ChunkHandle, server_id: ServerId) -> None:
+    async def _recover_missed_seal(self, handle: ChunkHandle, server_id: ServerId) -> None:
         chunk = self._state.chunk(handle)
         if chunk is None:
             return
@@ -291,7 +295,7 @@ class TailCoordinator:
             await asyncio.sleep(HELD_PAUSE_S)
 
     @contextlib.asynccontextmanager
-    async def _turn(self, path: str) -> AsyncIterator[None]:
+    async def _file_lock(self, path: str) -> AsyncIterator[None]:
         """Hold the lock that serializes tail operations on `path`."""
         lock, count = self._locks.get(path) or (asyncio.Lock(), 0)
         self._locks[path] = (lock, count + 1)
@@ -311,20 +315,20 @@ class TailCoordinator:
         inode, version, base, replication = self._file(message)
         seeds = self._state.tails.seeds(inode)  # `BeginTail` verifies that these and the version are still current
         try:
-            place = self._access.allocate(m.Allocate(1, replication, tuple(excluded)))
+            allocation = self._access.allocate(m.Allocate(1, replication, tuple(excluded)))
         except errors.NotEnoughServers:
             if not excluded:
                 raise
-            place = self._access.allocate(m.Allocate(1, replication))
-        handle, chain = place.chunks[0].handle, [place.servers[index] for index in place.chunks[0].chain]
-        size_max = await self._allowed_size(message, place.replication, place.chunk_size)
+            allocation = self._access.allocate(m.Allocate(1, replication))
+        handle, chain = allocation.chunks[0].handle, [allocation.servers[index] for index in allocation.chunks[0].chain]
+        size_max = await self._allowed_size(message, allocation.replication, allocation.chunk_size)
         create = m.CreateTail(
             handle,
             self._seal_token(handle),
             tuple(server.address for server in chain[1:]),
             base,
             size_max,
-            place.chunk_size // m.RECORDS_PER_CHUNK_MIN,
+            allocation.chunk_size // m.RECORDS_PER_CHUNK_MIN,
             seeds,
             is_head=True,
         )
@@ -345,7 +349,7 @@ class TailCoordinator:
             return None  # the file changed in the meantime
         except errors.QuotaExceeded:
             left, where = self._state.room_at(message.path)
-            if not where or left >= size_max * place.replication:
+            if not where or left >= size_max * allocation.replication:
                 raise  # the quota on the number of entries is exceeded
             return None  # another writer used the space in the meantime
         log.info("tail_opened", path=message.path, handle=handle, base=base, servers=len(chain))
@@ -405,7 +409,7 @@ class TailCoordinator:
         wanted = set(addresses)
         return {server.server_id for server in self._state.servers() if server.address in wanted}
 
-    def _is_served(self, tail: TailRecord) -> bool:
+    def _is_chain_healthy(self, tail: TailRecord) -> bool:
         """Return whether no server of the chain is known to be dead, draining or in maintenance.
 
         The tail of a slowly growing file could otherwise keep a draining server in use for months.
@@ -465,16 +469,16 @@ class TailCoordinator:
         alike = [server_id for server_id, reply in published if reply.crc == first.crc]
         if len(alike) != len(published):
             log.error("tail_replicas_differ", path=tail.path, handle=tail.handle, length=plan.length)
-        crc, servers_told = (first.crc, tuple(alike)) if plan.length else (0, ())
-        commit = CommitTail(tail.path, tail.handle, plan.length, crc, servers_told, first.appenders, first.closed)
+        crc, replica_servers = (first.crc, tuple(alike)) if plan.length else (0, ())
+        commit = CommitTail(tail.path, tail.handle, plan.length, crc, replica_servers, first.appenders, first.closed)
         with contextlib.suppress(errors.Conflict):  # another leader sealed it first
             await self._leadership.propose_or_raise(commit)
         log.info("tail_sealed", path=tail.path, handle=tail.handle, length=plan.length, servers=len(alike))
 
     async def _check_copies(self, tail: TailRecord, copies: Sequence[ServerId]) -> None:
         """Raise `NotEnoughServers` if another server of the chain may have records that the copied disks lack."""
-        silent = [server_id for server_id in tail.servers if server_id not in copies]
-        unsure = [why for why in await asyncio.gather(*(self._why_unsure(tail, one) for one in silent)) if why]
+        others = [server_id for server_id in tail.servers if server_id not in copies]
+        unsure = [why for why in await asyncio.gather(*(self._why_may_have_tail(tail, one) for one in others)) if why]
         if unsure:
             names = ", ".join(server.name for known in copies if (server := self._state.server(known)) is not None)
             raise errors.NotEnoughServers(
@@ -564,7 +568,7 @@ def is_tail_open(reply: m.Message) -> bool:
     return isinstance(reply, m.ErrorReply) and reply.code == errors.TailOpen.code
 
 
-class TailDuty:
+class TailTask:
     """Seals tails that are idle or have lost a server, and recovers replicas from servers that missed a seal."""
 
     name = "tails"
@@ -572,7 +576,7 @@ class TailDuty:
 
     def __init__(self, tails: TailCoordinator, state: MasterState, leadership: Leadership) -> None:
         self._tails, self._state, self._leadership = tails, state, leadership
-        self._turn = 0
+        self._run_count = 0
         self._tried: dict[ChunkHandle, None] = {}  # tails that could not be sealed, ordered by last attempt
 
     async def run_once(self) -> None:
@@ -584,15 +588,15 @@ class TailDuty:
                 await self._tails.seal(tail.path, tail.handle)
             except errors.NotEnoughServers as error:  # one unreachable tail must not block the others
                 log.warning("tail_not_sealed", path=tail.path, reason=error.message)
-        await self._tails.take_left_out()
-        self._turn += 1
-        if self._turn % FORGET_EVERY == 0 and self._state.tails.has_silent(APPENDER_SILENT_MS, self._state.clock_ms):
-            await self._leadership.propose_or_raise(ForgetAppenders(APPENDER_SILENT_MS, FORGET_BATCH))
+        await self._tails.recover_missed_seals()
+        self._run_count += 1
+        if self._run_count % FORGET_EVERY == 0 and self._state.tails.has_silent(APPENDER_IDLE_MS, self._state.clock_ms):
+            await self._leadership.propose_or_raise(ForgetAppenders(APPENDER_IDLE_MS, FORGET_BATCH))
 
     def _chosen(self) -> list[tuple[TailRecord, str]]:
         """Return the tails to seal in this run: untried ones first, then the least recently tried."""
         due = self._tails.due()
         waiting = {tail.handle for tail, _ in due}
         self._tried = {handle: None for handle in self._tried if handle in waiting}
-        places = {handle: place for place, handle in enumerate(self._tried, 1)}
-        return sorted(due, key=lambda item: places.get(item[0].handle, 0))[:SEALS_PER_TURN]
+        ranks = {handle: rank for rank, handle in enumerate(self._tried, 1)}
+        return sorted(due, key=lambda item: ranks.get(item[0].handle, 0))[:SEALS_PER_RUN]

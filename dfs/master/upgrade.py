@@ -28,7 +28,7 @@ from dfs.raft.replicated_log import ReplicatedLog
 
 MISSING_SHOWN_MAX = 100  # maximum number of nodes listed in one reply
 RAISE_WAIT_S = 1.0  # for all masters to persist the new level; shorter than a client's request timeout
-RAISE_LOOK_S = 0.05  # polling interval during that wait
+RAISE_POLL_S = 0.05  # polling interval during that wait
 
 log = get_logger(__name__)
 
@@ -97,11 +97,11 @@ class UpgradeCoordinator:
     async def _wait_for_disks(self, deadline: Deadline) -> None:
         until = deadline.no_later_than(RAISE_WAIT_S)
         while self._masters_below(self._log.disk_levels) and not until.has_passed:
-            await asyncio.sleep(RAISE_LOOK_S)
+            await asyncio.sleep(RAISE_POLL_S)
             self._leadership.require()
 
 
-class FoundingDuty:
+class NewClusterTask:
     """Raises a cluster that has never stored a file to the newest feature level."""
 
     name = "founding"

@@ -18,14 +18,14 @@ from dfs.log import get_logger
 from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.reports import JUDGED_PER_SLICE, Reports
+from dfs.master.reports import CLASSIFIED_PER_SLICE, Reports
 from dfs.master.state.commands import BeginLife, GiveUpWrites
 from dfs.master.state.sessions import WRITERS_MAX
 from dfs.net import messages as m
 from dfs.net.aio_server import RequestContext
 
 CLOCK_LATE_MAX_MS = 10_000  # maximum lag of the state clock while uncommitted chunks are waiting to expire
-STOOD_STILL_FACTOR = 3  # missed runs after which the master assumes that it may have missed keepalives too
+PAUSE_DETECTION_RUNS = 3  # missed runs after which the master assumes that it may have missed keepalives too
 
 log = get_logger(__name__)
 
@@ -35,19 +35,19 @@ class OpenWrites:
 
     def __init__(self, state: MasterState, reports: Reports, leadership: Leadership, clock: Clock) -> None:
         self._state, self._reports, self._leadership, self._clock = state, reports, leadership, clock
-        self._heard_s: dict[int, float] = {}
+        self._last_keepalive_s: dict[int, float] = {}
 
     def reset(self) -> None:
-        self._heard_s.clear()
+        self._last_keepalive_s.clear()
 
     async def keep(self, message: m.KeepWrites, context: RequestContext) -> m.Message:
         """Record a keepalive for a put. The read barrier keeps a deposed leader from acknowledging it."""
         self._leadership.require()
         writer = self._state.writer_of(message.first)
         if writer is not None:
-            if writer not in self._heard_s and len(self._heard_s) >= WRITERS_MAX:
+            if writer not in self._last_keepalive_s and len(self._last_keepalive_s) >= WRITERS_MAX:
                 raise Overloaded(f"too many long-running puts (the limit is {WRITERS_MAX}); try again later")
-            self._heard_s[writer] = self._clock.monotonic()
+            self._last_keepalive_s[writer] = self._clock.monotonic()
         await self._leadership.barrier(context.deadline)
         is_known = writer is None or self._state.chunk(message.first) is not None
         if not is_known and self._state.is_given_up(message.first):
@@ -62,16 +62,18 @@ class OpenWrites:
         writer = self._state.writer_of(message.first)
         if writer is not None and self._state.level >= LEVEL_WRITERS:
             await self._leadership.propose_or_raise(GiveUpWrites((writer,)))
-            await self._reports.settle_unclaimed()
+            await self._reports.recheck_unclaimed()
         return m.Done()
 
-    def living(self, now_s: float) -> tuple[int, ...]:
+    def active_writers(self, now_s: float) -> tuple[int, ...]:
         """Return the writers with a recent keepalive, and forget the others."""
-        self._heard_s = {writer: at_s for writer, at_s in self._heard_s.items() if now_s - at_s <= KEEP_WITHIN_S}
-        return tuple(self._heard_s)
+        self._last_keepalive_s = {
+            writer: at_s for writer, at_s in self._last_keepalive_s.items() if now_s - at_s <= KEEP_WITHIN_S
+        }
+        return tuple(self._last_keepalive_s)
 
 
-class WritersDuty:
+class WritersTask:
     """Expires writers that stopped sending keepalives, and has their uncommitted chunks deleted."""
 
     name = "writers"
@@ -81,48 +83,48 @@ class WritersDuty:
         self._writes, self._state, self._reports = writes, state, reports
         self._leadership, self._clock = leadership, leadership.clock  # the clock that timestamps commands
         self._term = 0
-        self._moments: deque[tuple[float, int]] = deque()  # (monotonic time, state clock) at each run
+        self._samples: deque[tuple[float, int]] = deque()  # (monotonic time, state clock) at each run
 
     async def run_once(self) -> None:
-        await self._reports.settle_unclaimed()
+        await self._reports.recheck_unclaimed()
         state, now_s = self._state, self._clock.monotonic()
-        horizon_ms, living = self._horizon_ms(now_s), frozenset(self._writes.living(now_s))
+        horizon_ms, active_writers = self._horizon_ms(now_s), frozenset(self._writes.active_writers(now_s))
         if state.level < LEVEL_WRITERS:
             return
         if not state.life:  # after an import, or if the leader failed right after raising the feature level
             await self._leadership.propose_or_raise(BeginLife(new_mark()))
-        silent, is_waiting = await self._silent(horizon_ms, living)
-        if silent or state.writers.has_stale(horizon_ms, living):
-            await self._leadership.propose_or_raise(GiveUpWrites((), horizon_ms, tuple(sorted(living))))
-            if silent:
-                log.warning("silent_writers_given_up", chunks=silent, silent_s=KEEP_WITHIN_S)
-                await self._reports.settle_unclaimed()
+        expired, is_waiting = await self._count_expired(horizon_ms, active_writers)
+        if expired or state.writers.has_stale(horizon_ms, active_writers):
+            await self._leadership.propose_or_raise(GiveUpWrites((), horizon_ms, tuple(sorted(active_writers))))
+            if expired:
+                log.warning("silent_writers_given_up", chunks=expired, silent_s=KEEP_WITHIN_S)
+                await self._reports.recheck_unclaimed()
         elif is_waiting and self._leadership.now_ms() - state.clock_ms > CLOCK_LATE_MAX_MS:
             await self._leadership.propose_or_raise(GiveUpWrites(()))  # any command advances the state clock
 
     def _horizon_ms(self, now_s: float) -> int:
         """Return the state clock as of `KEEP_WITHIN_S` ago, or 0 if this leader has not been listening that long."""
-        moments, term = self._moments, self._leadership.status().term
-        if term != self._term or (moments and now_s - moments[-1][0] > STOOD_STILL_FACTOR * self.interval_s):
-            moments.clear()
+        samples, term = self._samples, self._leadership.status().term
+        if term != self._term or (samples and now_s - samples[-1][0] > PAUSE_DETECTION_RUNS * self.interval_s):
+            samples.clear()
         self._term = term
-        moments.append((now_s, self._state.clock_ms))
-        while len(moments) > 1 and now_s - moments[1][0] >= KEEP_WITHIN_S:
-            moments.popleft()
-        since_s, clock_ms = moments[0]
+        samples.append((now_s, self._state.clock_ms))
+        while len(samples) > 1 and now_s - samples[1][0] >= KEEP_WITHIN_S:
+            samples.popleft()
+        since_s, clock_ms = samples[0]
         return clock_ms if now_s - since_s >= KEEP_WITHIN_S else 0
 
-    async def _silent(self, horizon_ms: int, living: frozenset[int]) -> tuple[int, bool]:
+    async def _count_expired(self, horizon_ms: int, active_writers: frozenset[int]) -> tuple[int, bool]:
         """Return the number of chunks whose writers can be expired, and whether other chunks are still too recent."""
-        silent, is_waiting = 0, False
-        for handles in self._reports.unclaimed.slices(JUDGED_PER_SLICE):
+        expired, is_waiting = 0, False
+        for handles in self._reports.unclaimed.slices(CLASSIFIED_PER_SLICE):
             for handle in handles:
                 writer = self._state.writer_of(handle)
                 is_held = bool(self._reports.unclaimed.servers_of(handle)) and self._state.chunk(handle) is None
-                if writer is None or writer in living or self._state.is_given_up(handle) or not is_held:
+                if writer is None or writer in active_writers or self._state.is_given_up(handle) or not is_held:
                     continue
                 is_old = allocated_ms(handle) < horizon_ms
-                silent += is_old
+                expired += is_old
                 is_waiting |= not is_old
             await asyncio.sleep(0)
-        return silent, is_waiting
+        return expired, is_waiting

@@ -27,16 +27,16 @@ def test_a_seed_replays_exactly() -> None:
     assert first.trio.group.entries == second.trio.group.entries
 
 
-def believe_every_commit(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Reports, "_doubt_silent", lambda *_: True)
+def trust_every_commit(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Reports, "_mark_unreported_missing", lambda *_: True)
 
 
-def believe_the_map_of_an_earlier_leader(patch: pytest.MonkeyPatch) -> None:
+def trust_the_map_of_an_earlier_leader(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Reports, "_gone", lambda *_: [])
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("mutation", [believe_every_commit, believe_the_map_of_an_earlier_leader])
+@pytest.mark.parametrize("mutation", [trust_every_commit, trust_the_map_of_an_earlier_leader])
 def test_mutation_is_detected(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
     mutation(monkeypatch)
     for seed in range(SEEDS):

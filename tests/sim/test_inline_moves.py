@@ -19,8 +19,8 @@ from dfs.chunk.volumes.volumes import VolumeSet
 from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.master import inline
-from dfs.master.duties import ReportsDuty
-from dfs.master.inline import InlineChunks, InlineDuty
+from dfs.master.inline import InlineChunks, InlineTask
+from dfs.master.tasks import ReportsTask
 from dfs.net.aio_channel import AioChannel
 from dfs.net.parts import ReplicaReport
 from tests.support.crash_points.world import CrashWorld
@@ -100,8 +100,8 @@ def check(client: DfsClient, directory: str) -> None:
 def move(world: CrashWorld) -> None:
     """Run the leader's tasks that compare reports and move inline chunks."""
     master = world.leader
-    world.cluster.run(ReportsDuty(master.service.reports).run_once())
-    world.cluster.run(InlineDuty(master.service.inline, master.state).run_once())
+    world.cluster.run(ReportsTask(master.service.reports).run_once())
+    world.cluster.run(InlineTask(master.service.inline, master.state).run_once())
 
 
 def test_power_failure_at_any_step_of_a_move_loses_nothing(world: CrashWorld, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -101,7 +101,7 @@ def test_mutation_is_detected(mutation: Mutation, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize(
-    ("content", "told", "words"),
+    ("content", "acknowledged", "words"),
     [
         ([(1, 1), (1, 1)], [], "doubled"),
         ([(1, 2)], [], "missing"),
@@ -111,11 +111,11 @@ def test_mutation_is_detected(mutation: Mutation, monkeypatch: pytest.MonkeyPatc
     ],
 )
 def test_checker_detects_duplicate_missing_and_misplaced_records(
-    content: list[tuple[int, int]], told: list[tuple[int, int, int]], words: str
+    content: list[tuple[int, int]], acknowledged: list[tuple[int, int, int]], words: str
 ) -> None:
     data = b"".join(make_record(appender, sequence, 60) for appender, sequence in content)
     with pytest.raises(AssertionError, match=words):
-        check_exactly_once(data, [Acknowledged(*item) for item in told])
+        check_exactly_once(data, [Acknowledged(*item) for item in acknowledged])
 
 
 @pytest.mark.parametrize("change", [lambda data: data[:-1], lambda data: data[:70] + b"?" + data[71:]])

@@ -92,7 +92,7 @@ class GarbagePlan:
 
 def plan_garbage(
     garbage: Iterable[GarbageChunk],
-    books: Mapping[ServerId, DeleteOrders],
+    delete_queues: Mapping[ServerId, DeleteOrders],
     live: Collection[ServerId],
     *,
     collect_until_ms: int,
@@ -110,11 +110,11 @@ def plan_garbage(
             return GarbagePlan(orders, 0)
         seen += 1
         for server_id in entry.servers:
-            book = books.get(server_id)
-            if book is None or server_id not in live:
+            queue = delete_queues.get(server_id)
+            if queue is None or server_id not in live:
                 continue
             waiting = orders.setdefault(server_id, [])
-            if entry.handle in book or len(waiting) < book.room:
+            if entry.handle in queue or len(waiting) < queue.room:
                 waiting.append(entry.handle)
     return GarbagePlan(orders, start_at + SCAN_MAX if seen == SCAN_MAX else 0)
 
@@ -136,7 +136,7 @@ class Unclaimed:
     def servers_of(self, handle: ChunkHandle) -> tuple[ServerId, ...]:
         return self._found.get(handle, (0, ()))[1]
 
-    def note(self, server_id: ServerId, handle: ChunkHandle, length: int) -> None:
+    def record(self, server_id: ServerId, handle: ChunkHandle, length: int) -> None:
         """Record that a server holds a chunk."""
         _, servers = self._found.get(handle, (0, ()))
         if handle not in self._found and len(self._found) >= UNCLAIMED_MAX:

@@ -14,7 +14,7 @@ from itertools import islice
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.healing.balance import THRESHOLD_DEFAULT, Filled
-from dfs.master.healing.copies import Healing
+from dfs.master.healing.orders import Healing
 from dfs.master.healing.servers import Availability, ClusterView, ServerSet, make_server_set
 from dfs.master.healing.survey import Bucket, Survey, Work
 from dfs.master.leadership import Leadership
@@ -47,14 +47,14 @@ class ReplicationMonitor:
         self._backlog: dict[Bucket, dict[ChunkHandle, None]] = {}
         self._untried: Counter[Bucket] = Counter()  # chunks not tried since the last scan; they are first in line
         self._not_before_s = 0.0
-        self._walk_not_before_s = 0.0
+        self._scan_not_before_s = 0.0
         self._next_piece = 0  # the chunk map batch at which the next scan starts
 
     def server_set(self) -> ServerSet:
         now_s, wall_ms = self.clock.monotonic(), max(self.clock.wall_ms(), self._state.clock_ms)
         reports, repair_after_s = self._reports, self.config.repair_after_s
-        told = reports.confirmed(), reports.unexplored()
-        return make_server_set(self._state.servers(), self._view, now_s, wall_ms, repair_after_s, *told)
+        report_state = reports.confirmed(), reports.unverified()
+        return make_server_set(self._state.servers(), self._view, now_s, wall_ms, repair_after_s, *report_state)
 
     def threshold(self) -> float | None:
         """Return the tolerated difference in utilization, or None if balancing is off."""
@@ -70,8 +70,8 @@ class ReplicationMonitor:
         shifted: Counter[ServerId | None] = Counter()
         for order in self.healing.copies:
             shifted[order.plan.target] += order.plan.chunk.length
-            shifted[order.plan.relieved] -= order.plan.chunk.length
-        for handle, server_id in self.healing.reliefs.items():
+            shifted[order.plan.move_source] -= order.plan.chunk.length
+        for handle, server_id in self.healing.move_sources.items():
             chunk = self._state.chunk(handle)
             shifted[server_id] -= chunk.length if chunk else 0
         fills = []
@@ -82,8 +82,8 @@ class ReplicationMonitor:
                 fills.append(Filled(server.server_id, stored, max(0, server.free - shift)))
         return fills
 
-    async def look(self, under_way: Collection[ChunkHandle] = ()) -> Survey:
-        """Survey all replica sets, and scan the map if the backlog is incomplete. `under_way`: chunks being copied."""
+    async def refresh(self, in_progress: Collection[ChunkHandle] = ()) -> Survey:
+        """Survey all replica sets; scan the map if chunks are in neither the backlog nor `in_progress`."""
         if self.survey is not None and self.clock.monotonic() < self._not_before_s:
             return self.survey
         survey = Survey(self.server_set(), self.flows)
@@ -96,18 +96,18 @@ class ReplicationMonitor:
             await asyncio.sleep(0)
         self.survey = survey
         self._not_before_s = self.clock.monotonic() + PAUSE_FACTOR * busy_s
-        if self._is_walk_due(survey, under_way):
-            await self._walk(survey)
+        if self._is_scan_due(survey, in_progress):
+            await self._scan(survey)
         return survey
 
-    def _is_walk_due(self, survey: Survey, under_way: Collection[ChunkHandle]) -> bool:
-        if self.clock.monotonic() < self._walk_not_before_s:
+    def _is_scan_due(self, survey: Survey, in_progress: Collection[ChunkHandle]) -> bool:
+        if self.clock.monotonic() < self._scan_not_before_s:
             return False
         short = [bucket for bucket, count in survey.counts.items() if self._left(bucket) < min(count, LOW_WATER)]
         if not short:
             return False
-        flying = Counter(bucket for _, bucket in self._state.chunks.select(under_way, survey.wanted))
-        return any(self._known(bucket) + flying[bucket] < survey.counts[bucket] for bucket in short)
+        in_flight = Counter(bucket for _, bucket in self._state.chunks.select(in_progress, survey.wanted))
+        return any(self._known(bucket) + in_flight[bucket] < survey.counts[bucket] for bucket in short)
 
     def _left(self, bucket: Bucket) -> int:
         """Return how many chunks are left to try. For repairs, only untried ones count: the others found no target."""
@@ -116,7 +116,7 @@ class ReplicationMonitor:
     def _known(self, bucket: Bucket) -> int:
         return len(self._backlog.get(bucket, ()))
 
-    async def _walk(self, survey: Survey) -> None:
+    async def _scan(self, survey: Survey) -> None:
         """Scan the chunk map until the backlog has all chunks that need work, or is full.
 
         The next scan resumes where this one ended, so a repair that needs many scans reads the map only once in total.
@@ -136,7 +136,7 @@ class ReplicationMonitor:
             await asyncio.sleep(0)
         self._backlog = backlog
         self._untried = Counter({bucket: len(found) for bucket, found in backlog.items()})
-        self._walk_not_before_s = self.clock.monotonic() + PAUSE_FACTOR * busy_s
+        self._scan_not_before_s = self.clock.monotonic() + PAUSE_FACTOR * busy_s
         log.debug("chunk_map_walked", waiting=sum(map(len, backlog.values())), busy_s=round(busy_s, 3))
 
     def _pieces(self) -> Iterator[tuple[int, list[ChunkHandle]]]:
@@ -157,7 +157,7 @@ class ReplicationMonitor:
         return sorted(bucket for bucket, handles in self._backlog.items() if handles and bucket.work in works)
 
     def take(self, bucket: Bucket, limit: int) -> list[ChunkHandle]:
-        """Remove and return the oldest chunks of a bucket. Use `give_back` for those that must keep waiting."""
+        """Remove and return the oldest chunks of a bucket. Use `requeue` for those that must keep waiting."""
         handles = self._backlog.get(bucket, {})  # a scan or leadership change may have dropped the bucket
         taken = list(islice(handles, limit))
         for handle in taken:
@@ -165,7 +165,7 @@ class ReplicationMonitor:
         self._untried[bucket] = max(0, self._untried[bucket] - len(taken))
         return taken
 
-    def give_back(self, bucket: Bucket, handles: Iterable[ChunkHandle]) -> None:
+    def requeue(self, bucket: Bucket, handles: Iterable[ChunkHandle]) -> None:
         """Requeue chunks at the end of the bucket, so that other chunks are tried first."""
         self._backlog.setdefault(bucket, {}).update(dict.fromkeys(handles))
 

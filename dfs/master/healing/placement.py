@@ -47,26 +47,26 @@ def replicas_needed(configured: int, replication: int, server_count: int) -> int
 
 
 def plan_chains(
-    candidates: Sequence[Candidate], count: int, replication: int, size: int, draw: Callable[[], float]
+    candidates: Sequence[Candidate], count: int, replication: int, size: int, rand: Callable[[], float]
 ) -> list[tuple[ServerId, ...]]:
     """Return `count` chains for chunks of `size` bytes, each with `replication` servers or as many as are available.
 
-    `draw` returns random numbers in [0, 1). Servers without room for a chunk are skipped. Promised bytes only affect
+    `rand` returns random numbers in [0, 1). Servers without room for a chunk are skipped. Promised bytes only affect
     preference, because most chunks end up smaller than `size`: if all space is promised, actual free space decides.
     """
     slots = [candidate.without_promised() for candidate in candidates if candidate.room >= size]
     chains = []
     for _ in range(count):
-        chosen = _choose(slots, replication, size, draw)
+        chosen = _choose(slots, replication, size, rand)
         for slot in chosen:
             slot.room -= size
             slot.load += 1
-        chains.append(tuple(slot.server_id for slot in _in_chain_order(chosen, draw)))
+        chains.append(tuple(slot.server_id for slot in _in_chain_order(chosen, rand)))
     return chains
 
 
 def choose_server(
-    candidates: Sequence[Candidate], rack_use: Mapping[str, int], size: int, draw: Callable[[], float]
+    candidates: Sequence[Candidate], rack_use: Mapping[str, int], size: int, rand: Callable[[], float]
 ) -> ServerId | None:
     """Return the server for one more replica of a chunk of `size` bytes, or None if no server has room.
 
@@ -76,25 +76,25 @@ def choose_server(
     if not slots:
         return None
     least = min(rack_use.get(slot.rack, 0) for slot in slots)
-    return _weighted([slot for slot in slots if rack_use.get(slot.rack, 0) == least], size, draw).server_id
+    return _weighted([slot for slot in slots if rack_use.get(slot.rack, 0) == least], size, rand).server_id
 
 
-def _choose(slots: Sequence[Candidate], replication: int, size: int, draw: Callable[[], float]) -> list[Candidate]:
+def _choose(slots: Sequence[Candidate], replication: int, size: int, rand: Callable[[], float]) -> list[Candidate]:
     pool = list(slots)
     chosen: list[Candidate] = []
     rack_use: dict[str, int] = {}
     while pool and len(chosen) < replication:
         roomy = [slot for slot in pool if slot.room >= size] or pool
         least = min(rack_use.get(slot.rack, 0) for slot in roomy)
-        slot = _weighted([slot for slot in roomy if rack_use.get(slot.rack, 0) == least], size, draw)
+        slot = _weighted([slot for slot in roomy if rack_use.get(slot.rack, 0) == least], size, rand)
         chosen.append(slot)
         pool.remove(slot)
         rack_use[slot.rack] = least + 1
     return chosen
 
 
-def _weighted(slots: Sequence[Candidate], size: int, draw: Callable[[], float]) -> Candidate:
-    target = draw() * sum(slot.weight(size) for slot in slots)
+def _weighted(slots: Sequence[Candidate], size: int, rand: Callable[[], float]) -> Candidate:
+    target = rand() * sum(slot.weight(size) for slot in slots)
     for slot in slots:
         target -= slot.weight(size)
         if target < 0:
@@ -102,8 +102,8 @@ def _weighted(slots: Sequence[Candidate], size: int, draw: Callable[[], float]) 
     return slots[-1]  # rounding
 
 
-def _in_chain_order(chosen: Sequence[Candidate], draw: Callable[[], float]) -> list[Candidate]:
+def _in_chain_order(chosen: Sequence[Candidate], rand: Callable[[], float]) -> list[Candidate]:
     """Order a chain with a random head and each rack's servers adjacent, so that data enters each rack only once."""
-    rack_rank = {rack: draw() for rack in dict.fromkeys(slot.rack for slot in chosen)}
-    ranked = sorted((rack_rank[slot.rack], draw(), index) for index, slot in enumerate(chosen))
+    rack_rank = {rack: rand() for rack in dict.fromkeys(slot.rack for slot in chosen)}
+    ranked = sorted((rack_rank[slot.rack], rand(), index) for index, slot in enumerate(chosen))
     return [chosen[index] for _, _, index in ranked]

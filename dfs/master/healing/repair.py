@@ -14,16 +14,16 @@ from dataclasses import dataclass, field
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.healing.placement import Candidate, choose_server
 from dfs.master.healing.servers import ServerSet, ServerSnapshot
-from dfs.master.healing.survey import Judgement, Work, judge, may_move
+from dfs.master.healing.survey import Assessment, Work, assess, may_move
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX
 
 SOURCE_COPIES_MAX = 2 * COPIES_WAITING_MAX  # outstanding copies per source server
 CLUSTER_COPIES_MAX = 4096  # outstanding copies in the cluster; bounds the leader's memory use
 TARGET_SIZE_MAX = 1 << 30  # outstanding bytes per target, so that urgent copies find a short queue
-GENTLE_COPIES_MIN = 8  # outstanding balancing and spreading copies per target that are allowed regardless of size
-GENTLE_COPIES_MAX = 256  # upper limit on their number, however small they are
-GENTLE_SIZE_MAX = 64 << 20  # limit on their bytes beyond GENTLE_COPIES_MIN: a few seconds at `balance_rate`
+LOW_PRIORITY_COPIES_MIN = 8  # outstanding balancing and spreading copies per target that are allowed regardless of size
+LOW_PRIORITY_COPIES_MAX = 256  # upper limit on their number, however small they are
+LOW_PRIORITY_SIZE_MAX = 64 << 20  # limit on their bytes beyond GENTLE_COPIES_MIN: a few seconds at `balance_rate`
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class CopyPlan:
     target: ServerId
     sources: tuple[ServerId, ...]
     is_urgent: bool
-    relieved: ServerId | None = None  # for a move, the server whose replica is removed afterwards
+    move_source: ServerId | None = None  # for a move, the server whose replica is removed afterwards
 
 
 @dataclass(slots=True)
@@ -71,11 +71,11 @@ class CopyLoad:
 
 
 def plan_repairs(
-    candidates: Iterable[CopyCandidate], server_set: ServerSet, load: CopyLoad, draw: Callable[[], float]
+    candidates: Iterable[CopyCandidate], server_set: ServerSet, load: CopyLoad, rand: Callable[[], float]
 ) -> tuple[list[CopyPlan], list[CopyCandidate]]:
     """Return the copies to order now and the candidates that must wait for capacity. Others need no copy.
 
-    `draw` returns random numbers in [0, 1). The new plans are added to `load`.
+    `rand` returns random numbers in [0, 1). The new plans are added to `load`.
     """
     plans: list[CopyPlan] = []
     waiting: list[CopyCandidate] = []
@@ -83,11 +83,11 @@ def plan_repairs(
         if load.total >= CLUSTER_COPIES_MAX:
             waiting.append(candidate)
             continue
-        judgement = judge(candidate.chunk.servers, candidate.chunk.goal, server_set)
-        if not judgement.live or not _is_needed(candidate, judgement, server_set):
+        assessment = assess(candidate.chunk.servers, candidate.chunk.goal, server_set)
+        if not assessment.live or not _is_needed(candidate, assessment, server_set):
             continue
-        sources = _sources(judgement.live, candidate, load)
-        target = _target(candidate, judgement, server_set, load, draw) if sources else None
+        sources = _sources(assessment.live, candidate, load)
+        target = _target(candidate, assessment, server_set, load, rand) if sources else None
         if target is None:
             waiting.append(candidate)
             continue
@@ -99,27 +99,27 @@ def plan_repairs(
                 candidate.work,
                 target.server_id,
                 tuple(source.server_id for source in sources),
-                judgement.is_urgent,
+                assessment.is_urgent,
                 candidate.source,
             )
         )
     return plans, waiting
 
 
-def _is_needed(candidate: CopyCandidate, judgement: Judgement, server_set: ServerSet) -> bool:
+def _is_needed(candidate: CopyCandidate, assessment: Assessment, server_set: ServerSet) -> bool:
     """Return whether the candidate's work is still needed in the current state."""
     if candidate.work is Work.COPY:
-        return judgement.missing_count > 0
-    if judgement.missing_count or judgement.surplus or judgement.is_deferred:
+        return assessment.missing_count > 0
+    if assessment.missing_count or assessment.surplus or assessment.is_deferred:
         return False
     if candidate.work is Work.SPREAD:
-        return judgement.is_crowded
+        return assessment.is_crowded
     source = None if candidate.source is None else server_set.get(candidate.source)
     target = None if candidate.target is None else server_set.get(candidate.target)
     return (
         source is not None
         and target is not None
-        and any(member.server_id == source.server_id for member in judgement.kept)
+        and any(member.server_id == source.server_id for member in assessment.kept)
         and may_move(candidate.chunk.servers, source, target, server_set)
     )
 
@@ -131,7 +131,7 @@ def _sources(live: Iterable[ServerSnapshot], candidate: CopyCandidate, load: Cop
         free,
         key=lambda member: (
             member.server_id in candidate.avoid_sources,
-            not member.is_prompt,
+            not member.is_responsive,
             load.outgoing[member.server_id],
             member.load,
         ),
@@ -139,38 +139,42 @@ def _sources(live: Iterable[ServerSnapshot], candidate: CopyCandidate, load: Cop
 
 
 def _target(
-    candidate: CopyCandidate, judgement: Judgement, server_set: ServerSet, load: CopyLoad, draw: Callable[[], float]
+    candidate: CopyCandidate, assessment: Assessment, server_set: ServerSet, load: CopyLoad, rand: Callable[[], float]
 ) -> ServerSnapshot | None:
     """Choose a target server that lacks the chunk, preferably in a rack that lacks it too."""
     chunk = candidate.chunk
-    racks = Counter(member.rack for member in judgement.kept)
-    takers = [
-        taker
-        for taker in server_set.takers
-        if taker.server_id not in chunk.servers
-        and _has_place(taker, candidate, load, is_urgent=judgement.is_urgent)
-        and candidate.target in (None, taker.server_id)
-        and not (candidate.work is Work.SPREAD and taker.rack in racks)
+    racks = Counter(member.rack for member in assessment.kept)
+    eligible_servers = [
+        server
+        for server in server_set.eligible_servers
+        if server.server_id not in chunk.servers
+        and _has_capacity(server, candidate, load, is_urgent=assessment.is_urgent)
+        and candidate.target in (None, server.server_id)
+        and not (candidate.work is Work.SPREAD and server.rack in racks)
     ]
-    fresh = [taker for taker in takers if taker.server_id not in candidate.avoid_targets] or takers
-    prompt = [taker for taker in fresh if taker.is_prompt] or fresh
-    chosen = choose_server([_candidate(taker, load) for taker in prompt], racks, chunk.length, draw)
+    fresh = [
+        server for server in eligible_servers if server.server_id not in candidate.avoid_targets
+    ] or eligible_servers
+    responsive = [server for server in fresh if server.is_responsive] or fresh
+    chosen = choose_server([_candidate(server, load) for server in responsive], racks, chunk.length, rand)
     return None if chosen is None else server_set[chosen]
 
 
-def _candidate(taker: ServerSnapshot, load: CopyLoad) -> Candidate:
-    server_id = taker.server_id
+def _candidate(server: ServerSnapshot, load: CopyLoad) -> Candidate:
+    server_id = server.server_id
     return Candidate(
-        server_id, taker.rack, taker.room, load.incoming_size[server_id], taker.load + load.incoming[server_id]
+        server_id, server.rack, server.room, load.incoming_size[server_id], server.load + load.incoming[server_id]
     )
 
 
-def _has_place(taker: ServerSnapshot, candidate: CopyCandidate, load: CopyLoad, *, is_urgent: bool) -> bool:
-    count, size = load.incoming[taker.server_id], load.incoming_size[taker.server_id]
+def _has_capacity(server: ServerSnapshot, candidate: CopyCandidate, load: CopyLoad, *, is_urgent: bool) -> bool:
+    count, size = load.incoming[server.server_id], load.incoming_size[server.server_id]
     length = candidate.chunk.length
-    if taker.room - size < length:
+    if server.room - size < length:
         return False
-    is_gentle = count < GENTLE_COPIES_MIN or (count < GENTLE_COPIES_MAX and size + length <= GENTLE_SIZE_MAX)
-    if (candidate.work is not Work.COPY and not is_gentle) or count >= COPIES_WAITING_MAX:
+    is_low_priority = count < LOW_PRIORITY_COPIES_MIN or (
+        count < LOW_PRIORITY_COPIES_MAX and size + length <= LOW_PRIORITY_SIZE_MAX
+    )
+    if (candidate.work is not Work.COPY and not is_low_priority) or count >= COPIES_WAITING_MAX:
         return False
     return is_urgent or not count or size + length <= TARGET_SIZE_MAX

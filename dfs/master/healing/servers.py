@@ -32,7 +32,7 @@ SERVERS_MIN = 3  # with only two servers, the median cannot identify the slow on
 SHARE_MAX = 3  # at most one server in three is marked slow, so that the others can absorb its load
 
 
-class Pace:
+class LatencyStats:
     """Moving averages of one server's disk latency and heartbeat delay."""
 
     __slots__ = ("_last_s", "lateness_ms", "wait_ms")
@@ -42,7 +42,7 @@ class Pace:
         self.lateness_ms = 0.0  # heartbeat delay
         self._last_s: float | None = None
 
-    def note(self, wait_ms: int, now_s: float, interval_s: float) -> None:
+    def record(self, wait_ms: int, now_s: float, interval_s: float) -> None:
         """Add a heartbeat sample. An early heartbeat, sent when there is much to report, has less weight."""
         gap_s = 0.0 if self._last_s is None else now_s - self._last_s
         if self._last_s is not None and gap_s <= ABSENCE_INTERVALS * interval_s:
@@ -55,29 +55,29 @@ class Pace:
         self._last_s = now_s
 
 
-def slow_ones(paces: Mapping[ServerId, Pace], before: Collection[ServerId]) -> frozenset[ServerId]:
+def slow_servers(latencies: Mapping[ServerId, LatencyStats], before: Collection[ServerId]) -> frozenset[ServerId]:
     """Return the slow servers. Those in `before` stay slow until they are close to the median (hysteresis)."""
-    if len(paces) < SERVERS_MIN:
+    if len(latencies) < SERVERS_MIN:
         return frozenset()
-    wait_ms = median(pace.wait_ms for pace in paces.values())
-    lateness_ms = median(pace.lateness_ms for pace in paces.values())
+    wait_ms = median(latency.wait_ms for latency in latencies.values())
+    lateness_ms = median(latency.lateness_ms for latency in latencies.values())
     scores: dict[ServerId, float] = {}
-    for server_id, pace in paces.items():
+    for server_id, latency in latencies.items():
         factor = RECOVERED_FACTOR if server_id in before else SLOW_FACTOR
         score = max(
-            pace.wait_ms / max(WAIT_FLOOR_MS, factor * wait_ms),
-            pace.lateness_ms / max(LATENESS_FLOOR_MS, factor * lateness_ms),
+            latency.wait_ms / max(WAIT_FLOOR_MS, factor * wait_ms),
+            latency.lateness_ms / max(LATENESS_FLOOR_MS, factor * lateness_ms),
         )
         if score > 1:
             scores[server_id] = score
     worst = sorted(scores, key=lambda server_id: (-scores[server_id], server_id))
-    return frozenset(worst[: len(paces) // SHARE_MAX])
+    return frozenset(worst[: len(latencies) // SHARE_MAX])
 
 
 LATE_INTERVALS = 3  # consecutive missed heartbeats after which a server gets no new chunks
 RESTART_INTERVALS = 2  # missed heartbeats after which another process may take over a server's ID
 NOT_SCRUBBED = ScrubStatus()
-NEVER_HEARD_S = -1.0  # heartbeat age of a server that has not contacted this leader
+NEVER_SEEN_S = -1.0  # heartbeat age of a server that has not contacted this leader
 
 
 class Liveness(enum.Enum):
@@ -95,7 +95,7 @@ class ServerView:
     server_id: ServerId
     incarnation: bytes
     address: str
-    heard_s: float
+    last_seen_s: float
     capacity: int
     free: int = 0
     chunk_count: int = 0
@@ -105,7 +105,7 @@ class ServerView:
     is_replaced: bool = False  # a different server ID registered at its address, so it cannot be running
     promised_size: int = 0
     promised_count: int = 0
-    pace: Pace = field(default_factory=Pace)
+    latency: LatencyStats = field(default_factory=LatencyStats)
     copying: tuple[ChunkHandle, ...] = ()
     disk_wait_ms: int = 0
     unexpected_count: int = 0
@@ -133,7 +133,7 @@ class ClusterView:
         self.began_s = 0.0  # when this leadership began
         self.unclaimed = Unclaimed()
         self._servers: dict[ServerId, ServerView] = {}
-        self._judged: dict[ServerId, Liveness] = {}
+        self._last_liveness: dict[ServerId, Liveness] = {}
         self._slow: frozenset[ServerId] = frozenset()
 
     def reset(self, now_s: float) -> None:
@@ -141,26 +141,26 @@ class ClusterView:
         self.began_s = now_s
         self.unclaimed.clear()
         self._servers.clear()
-        self._judged.clear()
+        self._last_liveness.clear()
         self._slow = frozenset()
 
-    def is_young(self, now_s: float) -> bool:
+    def is_new_leader(self, now_s: float) -> bool:
         """Return whether this leader is so new that healthy servers may not have sent it a heartbeat yet."""
         return now_s - self.began_s <= self._late_after_s
 
     def touch(self, server: ServerView, now_s: float) -> None:
         """Count a message other than a heartbeat as evidence that the server is alive."""
-        server.heard_s = now_s
+        server.last_seen_s = now_s
 
-    def forgive(self, pause_s: float, now_s: float) -> None:
+    def discount_pause(self, pause_s: float, now_s: float) -> None:
         """Discount `pause_s` seconds in which this master was paused, so that servers do not appear unresponsive."""
         self.began_s = min(now_s, self.began_s + pause_s)
         for server in self._servers.values():
-            server.heard_s = min(now_s, server.heard_s + pause_s)
+            server.last_seen_s = min(now_s, server.last_seen_s + pause_s)
 
     # --- updates from servers -------------------------------------------------------------------------
 
-    def twin_of(self, server_id: ServerId, incarnation: bytes, address: str, now_s: float) -> ServerView | None:
+    def duplicate_of(self, server_id: ServerId, incarnation: bytes, address: str, now_s: float) -> ServerView | None:
         """Return the live server that conflicts with this registration by having the same ID at another address.
 
         A registration from the same address is a restart, since only one process can own a port, and is no conflict.
@@ -168,7 +168,7 @@ class ClusterView:
         old = self._servers.get(server_id)
         if old is None or old.incarnation == incarnation or old.address == address or old.is_replaced:
             return None
-        return old if now_s - old.heard_s <= self._restart_after_s else None
+        return old if now_s - old.last_seen_s <= self._restart_after_s else None
 
     def register(
         self,
@@ -185,18 +185,18 @@ class ClusterView:
                 other.is_replaced = True
         old = self._servers.get(server_id)
         if old is not None and old.incarnation == incarnation and old.address == address:
-            old.heard_s = now_s
+            old.last_seen_s = now_s
             old.is_replaced = False
         else:
             self._servers[server_id] = ServerView(server_id, incarnation, address, now_s, capacity, level=level)
 
-    def heard(self, heartbeat: Heartbeat, now_s: float) -> bool:
+    def record_heartbeat(self, heartbeat: Heartbeat, now_s: float) -> bool:
         """Record a heartbeat; return False if the sender must register first."""
         server = self.known(heartbeat.server_id, heartbeat.incarnation)
         if server is None:
             return False
-        server.pace.note(heartbeat.disk_wait_ms, now_s, self._interval_s)
-        server.heard_s = now_s
+        server.latency.record(heartbeat.disk_wait_ms, now_s, self._interval_s)
+        server.last_seen_s = now_s
         server.capacity, server.free = heartbeat.capacity, heartbeat.free
         server.chunk_count, server.active_streams = heartbeat.chunk_count, heartbeat.active_streams
         server.disks = heartbeat.disks
@@ -225,33 +225,33 @@ class ClusterView:
         return self._servers.get(server_id)
 
     def age_s(self, server_id: ServerId, now_s: float) -> float:
-        """Return the seconds since the server's last message, or `NEVER_HEARD_S` if this leader received none."""
+        """Return the seconds since the server's last message, or `NEVER_SEEN_S` if this leader received none."""
         server = self._servers.get(server_id)
-        return NEVER_HEARD_S if server is None else max(0.0, now_s - server.heard_s)
+        return NEVER_SEEN_S if server is None else max(0.0, now_s - server.last_seen_s)
 
     def liveness(self, server_id: ServerId, now_s: float) -> Liveness:
         """Return a server's liveness. One that has not contacted a new leader is LATE until `dead_after_s` passes."""
         server = self._servers.get(server_id)
         if server is None:
             return Liveness.LATE if now_s - self.began_s <= self._dead_after_s else Liveness.DEAD
-        silence_s = now_s - server.heard_s
-        if server.is_replaced or silence_s > self._dead_after_s:
+        idle_s = now_s - server.last_seen_s
+        if server.is_replaced or idle_s > self._dead_after_s:
             return Liveness.DEAD
-        return Liveness.LATE if silence_s > self._late_after_s else Liveness.ALIVE
+        return Liveness.LATE if idle_s > self._late_after_s else Liveness.ALIVE
 
-    def silence_s(self, server_id: ServerId, now_s: float) -> float:
+    def idle_s(self, server_id: ServerId, now_s: float) -> float:
         """Return the seconds since the server's last message, or since this leadership began if there was none."""
         server = self._servers.get(server_id)
-        return max(0.0, now_s - (self.began_s if server is None else server.heard_s))
+        return max(0.0, now_s - (self.began_s if server is None else server.last_seen_s))
 
-    def judge_paces(self, now_s: float) -> tuple[frozenset[ServerId], frozenset[ServerId]]:
+    def update_slow_servers(self, now_s: float) -> tuple[frozenset[ServerId], frozenset[ServerId]]:
         """Re-evaluate which live servers are slow; return those that became slow and those that recovered."""
-        paces = {
-            server_id: server.pace
+        latencies = {
+            server_id: server.latency
             for server_id, server in self._servers.items()
             if self.liveness(server_id, now_s) is Liveness.ALIVE
         }
-        before, self._slow = self._slow, slow_ones(paces, self._slow)
+        before, self._slow = self._slow, slow_servers(latencies, self._slow)
         return self._slow - before, before - self._slow
 
     def is_slow(self, server_id: ServerId) -> bool:
@@ -261,7 +261,7 @@ class ClusterView:
     def forget(self, server_id: ServerId) -> None:
         """Drop a server that was removed from the registry."""
         self._servers.pop(server_id, None)
-        self._judged.pop(server_id, None)
+        self._last_liveness.pop(server_id, None)
 
     def offered(self, server_ids: Iterable[ServerId], now_s: float) -> set[ServerId]:
         """Return the servers among `server_ids` that are not dead, and so are offered to readers."""
@@ -272,9 +272,9 @@ class ClusterView:
         changes = []
         for server_id in server_ids:
             after = self.liveness(server_id, now_s)
-            before = self._judged.get(server_id)
+            before = self._last_liveness.get(server_id)
             if after is not before:
-                self._judged[server_id] = after
+                self._last_liveness[server_id] = after
                 changes.append(Transition(server_id, before, after))
         return changes
 
@@ -304,11 +304,11 @@ class ServerSnapshot:
     room: int = 0
     free: int = 0
     load: int = 0  # active streams plus chunks allocated to writers
-    is_prompt: bool = True  # alive and not slow
+    is_responsive: bool = True  # alive and not slow
     is_confirmed: bool = False  # this leader has processed its full report
     is_staying: bool = True  # neither draining nor replaced, so it should hold replicas even if it is dead now
     is_known: bool = True  # this leader has received a heartbeat from it or has declared it dead
-    is_explored: bool = True  # a full report since its last start has been reconciled with the chunk map
+    is_verified: bool = True  # a full report since its last start has been reconciled with the chunk map
 
 
 class ServerSet:
@@ -316,9 +316,9 @@ class ServerSet:
 
     def __init__(self, members: Iterable[ServerSnapshot]) -> None:
         self._members = {member.server_id: member for member in members}
-        self.takers = tuple(member for member in self._members.values() if member.room > 0)
+        self.eligible_servers = tuple(member for member in self._members.values() if member.room > 0)
         self.staying_count = sum(member.is_staying for member in self._members.values())
-        self.racks_with_room = frozenset(member.rack for member in self.takers)
+        self.racks_with_room = frozenset(member.rack for member in self.eligible_servers)
         self.unknown = tuple(member for member in self._members.values() if not member.is_known)
 
     @property
@@ -351,10 +351,10 @@ def make_server_set(
     wall_ms: int,
     repair_after_s: float,
     confirmed: Collection[ServerId],
-    unexplored: Collection[ServerId] = (),
+    unverified: Collection[ServerId] = (),
 ) -> ServerSet:
-    """Build a snapshot of all registered servers. `confirmed` and `unexplored` come from `Reports`."""
-    replaced = replaced_ones(servers, view)
+    """Build a snapshot of all registered servers. `confirmed` and `unverified` come from `Reports`."""
+    replaced = replaced_servers(servers, view)
     members = []
     for server in servers:
         seen = view.get(server.server_id)
@@ -364,7 +364,7 @@ def make_server_set(
             availability = Availability.LOST
         else:
             availability = _availability(
-                server, liveness, view.silence_s(server.server_id, now_s), wall_ms, repair_after_s
+                server, liveness, view.idle_s(server.server_id, now_s), wall_ms, repair_after_s
             )
         members.append(
             ServerSnapshot(
@@ -372,20 +372,20 @@ def make_server_set(
                 server.name,
                 server.rack,
                 availability,
-                room=room_of(seen) if seen is not None and not why_no_chunk(server, view, now_s, wall_ms) else 0,
+                room=room_of(seen) if seen is not None and not why_ineligible(server, view, now_s, wall_ms) else 0,
                 free=seen.free if seen is not None else 0,
                 load=seen.active_streams + seen.promised_count if seen is not None else 0,
-                is_prompt=liveness is Liveness.ALIVE and not view.is_slow(server.server_id),
+                is_responsive=liveness is Liveness.ALIVE and not view.is_slow(server.server_id),
                 is_confirmed=server.server_id in confirmed,
                 is_staying=not (server.is_leaving or is_replaced),
                 is_known=is_replaced or liveness is Liveness.DEAD or (seen is not None and seen.has_heartbeat),
-                is_explored=server.server_id not in unexplored,
+                is_verified=server.server_id not in unverified,
             )
         )
     return ServerSet(members)
 
 
-def replaced_ones(servers: Collection[RegisteredServer], view: ClusterView) -> set[ServerId]:
+def replaced_servers(servers: Collection[RegisteredServer], view: ClusterView) -> set[ServerId]:
     """Return the servers whose address is now used by a different server ID."""
     seen = {server.server_id: view.get(server.server_id) for server in servers}
     running = {known.address for known in seen.values() if known is not None}
@@ -397,14 +397,14 @@ def replaced_ones(servers: Collection[RegisteredServer], view: ClusterView) -> s
     }
 
 
-def why_no_chunk(server: RegisteredServer, view: ClusterView, now_s: float, wall_ms: int, size: int = 1) -> str:
+def why_ineligible(server: RegisteredServer, view: ClusterView, now_s: float, wall_ms: int, size: int = 1) -> str:
     """Return why a server cannot accept `size` bytes, as a phrase to follow its name, or "" if it can."""
     seen = view.get(server.server_id)
     if seen is None or not seen.has_heartbeat:
         return "has not sent this leader a heartbeat yet"
     liveness = view.liveness(server.server_id, now_s)
     if liveness is not Liveness.ALIVE:
-        return f"is {liveness.value}: no heartbeat for {now_s - seen.heard_s:.0f} s"
+        return f"is {liveness.value}: no heartbeat for {now_s - seen.last_seen_s:.0f} s"
     if server.is_leaving:
         return "is being drained"
     if wall_ms < server.maintenance_until_ms:
@@ -424,7 +424,7 @@ def room_of(seen: ServerView) -> int:
 
 
 def _availability(
-    server: RegisteredServer, liveness: Liveness, silence_s: float, wall_ms: int, repair_after_s: float
+    server: RegisteredServer, liveness: Liveness, idle_s: float, wall_ms: int, repair_after_s: float
 ) -> Availability:
     if liveness is not Liveness.DEAD:
         return Availability.LEAVING if server.is_leaving else Availability.PRESENT
@@ -432,4 +432,4 @@ def _availability(
         return Availability.LOST
     if wall_ms < server.maintenance_until_ms:
         return Availability.EXCUSED
-    return Availability.AWAITED if silence_s <= repair_after_s else Availability.LOST
+    return Availability.AWAITED if idle_s <= repair_after_s else Availability.LOST

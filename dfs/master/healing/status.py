@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dfs.master.healing.balance import plan_balance, spread_of
-from dfs.master.healing.copies import UNKNOWN_S
 from dfs.master.healing.monitor import ReplicationMonitor
+from dfs.master.healing.orders import UNKNOWN_S
 from dfs.master.healing.servers import Availability, ServerSet
 from dfs.master.healing.survey import Survey, Work
 from dfs.master.raft_state import MasterState
@@ -69,7 +69,7 @@ def server_mode(state: MasterState, server: RegisteredServer, survey: Survey | N
             and survey.server_set.is_complete  # otherwise a dead server presumed alive could hide missing replicas
             and (member := survey.server_set.get(server.server_id)) is not None
             and not member.is_staying  # the survey was taken after draining started
-            and all(it.is_explored for it in survey.server_set if it.availability is Availability.PRESENT)
+            and all(it.is_verified for it in survey.server_set if it.availability is Availability.PRESENT)
             and server.server_id not in survey.left
             and not any(server.server_id in tail.servers for tail in state.tails.all())  # open tails are not repaired
         )
@@ -94,6 +94,6 @@ def _why_blocked(server_set: ServerSet) -> str:
             words.append(f"{member.name} is unavailable")
         elif not member.room:
             words.append(f"{member.name} accepts no chunks (late, full, or no heartbeat yet)")
-    able = len(server_set.takers)
+    able = len(server_set.eligible_servers)
     text = f"{able} chunk server{'' if able == 1 else 's'} can accept replicas, but each already holds these chunks"
     return f"{text}; {'; '.join(words[:8])}" if words else f"{text}: add servers, or lower the replication (dfs setrep)"

@@ -41,7 +41,7 @@ class Bucket(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class Assessment:
     """The replication health of chunks with the same servers and goal. `missing_count` is the copies needed."""
 
     live: tuple[ServerSnapshot, ...]  # readable replicas
@@ -54,7 +54,7 @@ class Judgement:
     is_crowded: bool = False  # all in one rack, although another rack has room
 
 
-def judge(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Judgement:
+def assess(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Assessment:
     """Assess the replication health of chunks that have replicas on `servers`."""
     members = server_set.members_of(servers)
     live = tuple(member for member in members if member.availability.is_live)
@@ -66,27 +66,29 @@ def judge(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Judg
     missing_count = max(0, short - excused - (0 if is_alone else awaited))
     if not live:
         gone = max(0, short - excused - awaited)
-        return Judgement(live, kept, missing_count=gone, is_deferred=not gone)
+        return Assessment(live, kept, missing_count=gone, is_deferred=not gone)
     confirmed = sum(member.is_confirmed for member in kept)
     racks = {member.rack for member in kept}
     is_whole = short <= 0
-    return Judgement(
+    return Assessment(
         live,
         kept,
         missing_count=missing_count,
         surplus=max(0, confirmed - goal),
         is_deferred=short > 0 and missing_count == 0,
         is_urgent=missing_count > 0 and is_alone,
-        is_at_risk=len({member.rack for member in live}) == 1 or not all(member.is_prompt for member in live),
+        is_at_risk=len({member.rack for member in live}) == 1 or not all(member.is_responsive for member in live),
         is_crowded=is_whole and goal > 1 and len(racks) == 1 and not server_set.racks_with_room <= racks,
     )
 
 
-def victim_of(judgement: Judgement, fills: Mapping[ServerId, float], wanted: ServerId | None) -> ServerSnapshot | None:
+def victim_of(
+    assessment: Assessment, fills: Mapping[ServerId, float], wanted: ServerId | None
+) -> ServerSnapshot | None:
     """Choose the surplus replica to remove: prefer a rack with several, then `wanted`, then the fullest server."""
-    if not judgement.surplus:
+    if not assessment.surplus:
         return None
-    confirmed = [member for member in judgement.kept if member.is_confirmed]
+    confirmed = [member for member in assessment.kept if member.is_confirmed]
     racks = Counter(member.rack for member in confirmed)
     crowded = [member for member in confirmed if racks[member.rack] > 1] or confirmed
     return max(crowded, key=lambda member: (member.server_id == wanted, fills.get(member.server_id, 0.0), member.name))
@@ -128,53 +130,53 @@ class Survey:
 
     def take(self, row: ReplicaSet) -> None:
         """Add the chunks of one combination of servers and goal."""
-        judgement = judge(row.servers, row.goal, self.server_set)
+        assessment = assess(row.servers, row.goal, self.server_set)
         self.chunk_count += row.count
         for server_id in row.servers:
             self.stored[server_id] += row.size
-        if len(judgement.kept) < min(row.goal, self.server_set.staying_count):
+        if len(assessment.kept) < min(row.goal, self.server_set.staying_count):
             for member in self.server_set.members_of(row.servers):
                 if not member.is_staying:
                     left = self.left.setdefault(member.server_id, [0, 0])
                     left[0] += row.count
                     left[1] += row.size
-        bucket = self._bucket(row, judgement)
+        bucket = self._bucket(row, assessment)
         if bucket is not None:
             self.wanted[row.servers, row.goal] = bucket
             self.counts[bucket] += row.count
 
-    def _bucket(self, row: ReplicaSet, judgement: Judgement) -> Bucket | None:
+    def _bucket(self, row: ReplicaSet, assessment: Assessment) -> Bucket | None:
         """Add the replica set to the totals; return the bucket for its chunks, or None if no work is possible."""
-        if judgement.is_deferred:
+        if assessment.is_deferred:
             self.deferred_count += row.count
-        if judgement.missing_count:
-            return self._short(row, judgement)
-        if judgement.surplus:
+        if assessment.missing_count:
+            return self._short(row, assessment)
+        if assessment.surplus:
             self.surplus_count += row.count
             return Bucket(Work.TRIM) if self.server_set.is_complete else None
         if not self.server_set.is_complete:
             return None
-        if judgement.is_crowded:
+        if assessment.is_crowded:
             self.misplaced_count += row.count
-            racks = {member.rack for member in judgement.kept}
-            if any(taker.rack not in racks for taker in self.server_set.takers):
+            racks = {member.rack for member in assessment.kept}
+            if any(server.rack not in racks for server in self.server_set.eligible_servers):
                 return Bucket(Work.SPREAD)
-        return self._move(row, judgement) if self.flows and not judgement.is_deferred else None
+        return self._move(row, assessment) if self.flows and not assessment.is_deferred else None
 
-    def _short(self, row: ReplicaSet, judgement: Judgement) -> Bucket | None:
-        live = len(judgement.live)
+    def _short(self, row: ReplicaSet, assessment: Assessment) -> Bucket | None:
+        live = len(assessment.live)
         self.waiting[min(live, MANY)] += row.count
         if not live:
             return None
-        self.waiting_size += row.size * judgement.missing_count
-        self.single_size += row.size if judgement.is_urgent else 0
-        if all(taker.server_id in row.servers for taker in self.server_set.takers):
+        self.waiting_size += row.size * assessment.missing_count
+        self.single_size += row.size if assessment.is_urgent else 0
+        if all(server.server_id in row.servers for server in self.server_set.eligible_servers):
             self.blocked_count += row.count
             return None
-        return Bucket(Work.COPY, (live, 0 if judgement.is_at_risk else 1))
+        return Bucket(Work.COPY, (live, 0 if assessment.is_at_risk else 1))
 
-    def _move(self, row: ReplicaSet, judgement: Judgement) -> Bucket | None:
-        for source in judgement.kept:
+    def _move(self, row: ReplicaSet, assessment: Assessment) -> Bucket | None:
+        for source in assessment.kept:
             for target_id in self.flows.get(source.server_id, ()):
                 target = self.server_set.get(target_id)
                 if target is not None and may_move(row.servers, source, target, self.server_set):

@@ -175,7 +175,7 @@ class MemoryCluster:
             for number in range(1, chunk_servers + 1)
         ]
         self.lead("m1")
-        self.run(self.masters[0].service.upgrade.raise_level("a new cluster"))  # as `FoundingDuty` would
+        self.run(self.masters[0].service.upgrade.raise_level("a new cluster"))  # as `NewClusterTask` would
 
     def _make_config(
         self, folder: Path, secret: Path, masters: int, chunk_size: int, replication: int

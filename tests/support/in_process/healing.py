@@ -7,9 +7,9 @@ from collections.abc import Collection, Coroutine
 from typing import Any
 
 from dfs.ids import ChunkHandle
-from dfs.master.cluster_clock import ClocksDuty
-from dfs.master.duties import LivenessDuty, ReportsDuty
-from dfs.master.writers import WritersDuty
+from dfs.master.cluster_clock import ClocksTask
+from dfs.master.tasks import LivenessTask, ReportsTask
+from dfs.master.writers import WritersTask
 from dfs.net.messages import (
     GetClusterStatus,
     GetClusterStatusReply,
@@ -31,7 +31,7 @@ class Scene:
         self.trio = trio
         self.servers = {server.name: server for server in servers}
         self.away: set[str] = set()
-        self.turn_s = 1  # interval between heartbeats and between task runs
+        self.interval_s = 1  # interval between heartbeats and between task runs
 
     @classmethod
     async def begin(cls, servers: int, *, racks: str = "", **settings: Any) -> Scene:
@@ -60,18 +60,18 @@ class Scene:
 
     async def pass_time(self, seconds: int) -> None:
         service = self.trio.leader
-        liveness = LivenessDuty(self.trio.config, service.state, service.view, self.trio.clock)
+        liveness = LivenessTask(self.trio.config, service.state, service.view, self.trio.clock)
         # That one uses sockets.
-        healers = [duty for duty in service.healing_duties() if not isinstance(duty, ClocksDuty)]
-        writers = WritersDuty(service.writers, service.state, service.reports, service.leadership)
-        duties = [liveness, ReportsDuty(service.reports), writers, *healers]
-        for _ in range(0, seconds, self.turn_s):
-            self.trio.clock.advance(self.turn_s)
+        healers = [task for task in service.healing_tasks() if not isinstance(task, ClocksTask)]
+        writers = WritersTask(service.writers, service.state, service.reports, service.leadership)
+        background_tasks = [liveness, ReportsTask(service.reports), writers, *healers]
+        for _ in range(0, seconds, self.interval_s):
+            self.trio.clock.advance(self.interval_s)
             for name, server in self.servers.items():
                 if name not in self.away:
                     await server.work()
-            for duty in duties:
-                await duty.run_once()
+            for task in background_tasks:
+                await task.run_once()
             service.healing.copies.check_invariants()
         self.trio.check_invariants()
 

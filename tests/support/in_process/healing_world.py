@@ -20,10 +20,10 @@ import msgspec
 from dfs.errors import DfsError
 from dfs.feature_level import LEVEL
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, SessionId
-from dfs.master.cluster_clock import ClocksDuty
-from dfs.master.duties import Duty, GarbageDuty, LivenessDuty, OptionsDuty, ReportsDuty
+from dfs.master.cluster_clock import ClocksTask
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.writers import WritersDuty
+from dfs.master.tasks import BackgroundTask, GarbageTask, LivenessTask, OptionsTask, ReportsTask
+from dfs.master.writers import WritersTask
 from dfs.net.messages import (
     Allocate,
     AllocateReply,
@@ -82,7 +82,7 @@ class LateServer(PretendServer):
     def keeps(self, handle: ChunkHandle) -> bool:
         return handle in self.replicas and handle not in self._to_delete
 
-    async def turn(self) -> None:
+    async def tick(self) -> None:
         """Send a heartbeat, then execute some of the pending orders."""
         with contextlib.suppress(DfsError):  # the next heartbeat repeats the same changes
             await self._talk()
@@ -105,7 +105,9 @@ class LateServer(PretendServer):
             await self.register()
             self._to_delete.clear()
             return
-        self._changed = {handle: told for handle, told in self._changed.items() if changed.get(handle, 0) is not told}
+        self._changed = {
+            handle: change for handle, change in self._changed.items() if changed.get(handle, 0) is not change
+        }
         self._failures = []
         if reply.must_report:
             for page in self.pages(self._world.rng.choice((1, 3, 5000))):
@@ -140,7 +142,7 @@ class HealingWorld:
         self.servers = [LateServer(self, number) for number in range(1, SERVERS + 1)]
         self.files: dict[str, list[ChunkHandle]] = {}
         self._puts: list[tuple[int, CommitFile]] = []  # (commit step, commit) of puts in progress
-        self._duties: dict[str, list[Duty]] = {}
+        self._tasks: dict[str, list[BackgroundTask]] = {}
         self._step = 0
         self._is_quiet = False
 
@@ -152,13 +154,13 @@ class HealingWorld:
             await self.trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
         for name, it in self.trio.services.items():
             config, clock, state, reports = self.trio.config, self.trio.clock, it.state, it.reports
-            self._duties[name] = [
-                LivenessDuty(config, state, it.view, clock),
-                ReportsDuty(reports),
-                WritersDuty(it.writers, state, reports, it.leadership),
-                GarbageDuty(config, state, it.view, reports, clock),
-                OptionsDuty(config, state, it.leadership),
-                *(duty for duty in it.healing_duties() if not isinstance(duty, ClocksDuty)),  # that one uses sockets
+            self._tasks[name] = [
+                LivenessTask(config, state, it.view, clock),
+                ReportsTask(reports),
+                WritersTask(it.writers, state, reports, it.leadership),
+                GarbageTask(config, state, it.view, reports, clock),
+                OptionsTask(config, state, it.leadership),
+                *(task for task in it.healing_tasks() if not isinstance(task, ClocksTask)),  # that one uses sockets
             ]
         return self
 
@@ -173,10 +175,10 @@ class HealingWorld:
                 await self._happen()
         for server in self.rng.sample(self.servers, len(self.servers)):
             if server.is_up:
-                await server.turn()
-        for duty in self._duties[self.trio.leader.name]:
-            with contextlib.suppress(DfsError):  # as `run_duty`
-                await duty.run_once()
+                await server.tick()
+        for task in self._tasks[self.trio.leader.name]:
+            with contextlib.suppress(DfsError):  # as `run_periodically`
+                await task.run_once()
         self.trio.leader.healing.copies.check_invariants()
 
     async def _happen(self) -> None:

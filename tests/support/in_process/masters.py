@@ -80,10 +80,10 @@ class MasterTrio:
     async def start_master(self, name: str) -> MasterService:
         """Start or restart a master with an empty state, which is rebuilt from the log."""
         state = MasterState()
-        hears: list[MasterService] = []
+        listeners: list[MasterService] = []
 
         def on_leadership(is_leader: bool) -> None:
-            for service in hears:
+            for service in listeners:
                 service.on_leadership(is_leader)
 
         log = self.group.join(name, state, on_leadership)
@@ -96,7 +96,7 @@ class MasterTrio:
             clock=self.clock,
             rng=random.Random(7),
         )
-        hears.append(service)
+        listeners.append(service)
         self.services[name], self.logs[name] = service, log
         await log.start()
         return service

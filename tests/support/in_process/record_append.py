@@ -130,10 +130,10 @@ class SimPeers:
 class SimServer:
     """One chunk server. Its disk and its store survive a crash; store crashes are tested elsewhere."""
 
-    def __init__(self, world: TailWorld, name: str, folder: Path) -> None:
+    def __init__(self, world: TailWorld, name: str, directory: Path) -> None:
         self.name = name
         self.server_id = ServerId(name.encode().ljust(16, b"."))
-        self.store = FileStore([folder], "sim", disk_reserve=0, fsync=False, volume_chunk_max=0)
+        self.store = FileStore([directory], "sim", disk_reserve=0, fsync=False, volume_chunk_max=0)
         self.store.server_id = self.server_id
         self._world = world
         self.is_up = True
@@ -308,13 +308,15 @@ class TailWorld:
 
     chunk_size = _Config.chunk_size
 
-    def __init__(self, seed: int, folder: Path, *, appenders: int = 4, replication: int = 3) -> None:
+    def __init__(self, seed: int, directory: Path, *, appenders: int = 4, replication: int = 3) -> None:
         self.rng = Random(seed)
         self.state = MasterState()
         self.faults = Faults(self.rng, self.rng.choice([0.0, 0.01, 0.05, 0.1]))
         self.crash_rate = self.rng.choice([0.0, 0.005, 0.02])
         self.interleave_rate = self.rng.choice([0.0, 0.02, 0.1])
-        self.servers = {f"c{number}": SimServer(self, f"c{number}", folder / f"c{number}") for number in range(SERVERS)}
+        self.servers = {
+            f"c{number}": SimServer(self, f"c{number}", directory / f"c{number}") for number in range(SERVERS)
+        }
         for server in self.servers.values():
             self.state.apply(TIME_MS, PutServer(server.server_id, server.name, server.name, "r"))
         # One acts as a deposed leader.
@@ -421,7 +423,7 @@ class TailWorld:
         reply = self._on_loop(coordinator.report(TailReport(server.server_id, server.service.held()), DEADLINE))
         for handle in () if reply is None else reply.drops:
             server.service.drop(handle)
-        self._on_loop(coordinator.take_left_out())
+        self._on_loop(coordinator.recover_missed_seals())
 
     def restart(self, name: str) -> None:
         self.servers[name].start()
@@ -551,11 +553,11 @@ class _disk_crashes:  # noqa: N801 - used like a function
 def run_seed(seed: int, steps: int = STEPS) -> tuple[TailWorld, int]:
     """Run and check one seed; return its world and the number of records in the file."""
     memory = Path("/dev/shm")
-    folder = Path(tempfile.mkdtemp(prefix="dfs-tails-", dir=memory if memory.is_dir() else None))
+    directory = Path(tempfile.mkdtemp(prefix="dfs-tails-", dir=memory if memory.is_dir() else None))
     try:
         for number in range(SERVERS):
-            (folder / f"c{number}").mkdir()
-        world = TailWorld(seed, folder)
+            (directory / f"c{number}").mkdir()
+        world = TailWorld(seed, directory)
         with contextlib.closing(world):
             world.run(steps)
             return world, len(check_exactly_once(world.heal(), world.acknowledged))
@@ -563,7 +565,7 @@ def run_seed(seed: int, steps: int = STEPS) -> tuple[TailWorld, int]:
         error.add_note(f"seed {seed}")
         raise
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
         gc.collect()  # the world has reference cycles that keep tail files open
 
 

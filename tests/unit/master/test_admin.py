@@ -14,7 +14,7 @@ from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.master import raft_state, upgrade
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetServerMode, encode_command
-from dfs.master.upgrade import FoundingDuty
+from dfs.master.upgrade import NewClusterTask
 from dfs.net import messages
 from dfs.net.messages import (
     FinishUpgrade,
@@ -78,7 +78,7 @@ def test_transfer_to_an_unknown_or_unreachable_master_fails() -> None:
 def test_stopping_leader_transfers_leadership_and_redirects_clients() -> None:
     async def test(trio: MasterTrio) -> None:
         trio.group.cut_off("m2")
-        await trio.services["m1"].leadership.retire(Deadline.after(5))
+        await trio.services["m1"].leadership.step_down(Deadline.after(5))
         assert trio.group.leader == "m3"
         refused = await trio.refused(TransferLeadership("m1"), to="m1")
         assert refused.details["leader"] == trio.config.master("m3").address
@@ -88,10 +88,10 @@ def test_stopping_leader_transfers_leadership_and_redirects_clients() -> None:
 
 def test_follower_or_leader_without_successor_stops_without_transfer() -> None:
     async def test(trio: MasterTrio) -> None:
-        await trio.services["m2"].leadership.retire(Deadline.after(5))
+        await trio.services["m2"].leadership.step_down(Deadline.after(5))
         assert trio.group.leader == "m1"
         trio.group.cut_off("m3")
-        await trio.services["m1"].leadership.retire(Deadline(0.0))
+        await trio.services["m1"].leadership.step_down(Deadline(0.0))
         assert trio.group.leader == "m1"
 
     run(test)
@@ -299,15 +299,15 @@ def test_upgrade_under_a_new_leader_waits_for_every_server_to_register() -> None
 @pytest.mark.parametrize("was_used", [False, True])
 def test_only_a_never_used_cluster_raises_its_level_automatically(was_used: bool) -> None:
     async def test(trio: MasterTrio) -> None:
-        duty = FoundingDuty(trio.leader.upgrade, trio.leader.state)
+        task = NewClusterTask(trio.leader.upgrade, trio.leader.state)
         trio.group.cut_off("m3")
         if was_used:
             await trio.ask(MakeDirectory(trio.call(), "/d"))
             await trio.ask(messages.RemoveDirectory(trio.call(), "/d"))
-        await duty.run_once()
+        await task.run_once()
         assert trio.leader.state.level == LEVEL_FIRST, "m3 may run an older version"
         trio.group.heal("m3")
-        await duty.run_once()
+        await task.run_once()
         assert trio.leader.state.level == (LEVEL_FIRST if was_used else LEVEL)
 
     run(test)
@@ -317,7 +317,7 @@ def test_leader_with_unapplied_log_does_not_treat_an_old_cluster_as_new() -> Non
     async def test(trio: MasterTrio) -> None:
         leader = trio.leader
         applies_late(trio, MakeDirectory(trio.call(), "/d"))
-        await FoundingDuty(leader.upgrade, leader.state).run_once()
+        await NewClusterTask(leader.upgrade, leader.state).run_once()
         assert leader.state.stat("/d").inode
         assert leader.state.level == LEVEL_FIRST, "rollback must stay possible"
 
@@ -350,7 +350,7 @@ def applies_late(trio: MasterTrio, command: Message) -> None:
 def test_new_cluster_never_reports_an_unfinished_upgrade() -> None:
     async def test(trio: MasterTrio) -> None:
         assert (await trio.expect(GetClusterStatusReply, GetClusterStatus())).level == LEVEL
-        await FoundingDuty(trio.leader.upgrade, trio.leader.state).run_once()
+        await NewClusterTask(trio.leader.upgrade, trio.leader.state).run_once()
         await trio.expect(StatReply, MakeDirectory(trio.call(), "/d"))
         assert (await trio.expect(GetClusterStatusReply, GetClusterStatus())).level == LEVEL
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from dfs.errors import InvalidArgument
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.master import chunk_report
-from dfs.master.chunk_report import HandleColumn, RecentChanges, ReportIntake, Verdict, judge
+from dfs.master.chunk_report import HandleColumn, RecentChanges, ReportReceiver, Verdict, classify
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import ChunkReport
 from dfs.net.parts import ReplicaReport
@@ -48,7 +48,7 @@ def allocated(time_ms: int) -> ReplicaReport:
 def test_replica_classification(
     reported: ReplicaReport, chunk: ChunkView | None, is_garbage: bool, verdict: Verdict
 ) -> None:
-    assert judge(reported, A, chunk, is_garbage=is_garbage, born_ms=BORN_MS, horizon_ms=HORIZON_MS) is verdict
+    assert classify(reported, A, chunk, is_garbage=is_garbage, born_ms=BORN_MS, horizon_ms=HORIZON_MS) is verdict
 
 
 def test_only_stale_garbage_and_orphaned_replicas_are_deleted() -> None:
@@ -58,9 +58,9 @@ def test_only_stale_garbage_and_orphaned_replicas_are_deleted() -> None:
 
 def test_committed_chunk_is_kept_even_if_its_put_was_abandoned() -> None:
     chunk, common = ChunkView(10, 7, 3, (A, B), 1), {"born_ms": BORN_MS, "horizon_ms": HORIZON_MS}
-    assert judge(replica(1), A, chunk, is_garbage=False, is_given_up=True, **common) is Verdict.KEEP
-    assert judge(replica(1), A, None, is_garbage=True, is_given_up=True, **common) is Verdict.GARBAGE
-    assert judge(allocated(HORIZON_MS), A, None, is_garbage=False, is_given_up=True, **common) is Verdict.GIVEN_UP
+    assert classify(replica(1), A, chunk, is_garbage=False, is_given_up=True, **common) is Verdict.KEEP
+    assert classify(replica(1), A, None, is_garbage=True, is_given_up=True, **common) is Verdict.GARBAGE
+    assert classify(allocated(HORIZON_MS), A, None, is_garbage=False, is_given_up=True, **common) is Verdict.GIVEN_UP
 
 
 HANDLES = st.one_of(st.binary(min_size=16, max_size=16), st.integers(0, 40).map(lambda n: bytes(15) + bytes([n])))
@@ -81,24 +81,24 @@ def page(number: int, handles: range, *, is_last: bool = False, report_id: int =
 
 
 def test_pages_in_order_make_a_report() -> None:
-    intake = ReportIntake(5, 0.0)
-    intake.accept(page(0, range(3)), 1.0)
-    completed = [intake.is_complete]
-    intake.accept(page(1, range(3, 5), is_last=True), 2.0)
-    completed.append(intake.is_complete)
+    receiver = ReportReceiver(5, 0.0)
+    receiver.accept(page(0, range(3)), 1.0)
+    completed = [receiver.is_complete]
+    receiver.accept(page(1, range(3, 5), is_last=True), 2.0)
+    completed.append(receiver.is_complete)
     assert completed == [False, True]
-    assert list(intake.handles) == [handle(n) for n in range(5)]
-    assert intake.heard_s == 2.0
+    assert list(receiver.handles) == [handle(n) for n in range(5)]
+    assert receiver.last_seen_s == 2.0
 
 
 def test_a_page_sent_again_changes_nothing() -> None:
-    intake = ReportIntake(5, 0.0)
-    intake.accept(page(0, range(3)), 1.0)
-    intake.accept(page(0, range(3)), 1.0)
-    intake.accept(page(1, range(3, 5), is_last=True), 1.0)
-    intake.accept(page(1, range(3, 5), is_last=True), 1.0)
-    assert list(intake.handles) == [handle(n) for n in range(5)]
-    assert intake.is_complete
+    receiver = ReportReceiver(5, 0.0)
+    receiver.accept(page(0, range(3)), 1.0)
+    receiver.accept(page(0, range(3)), 1.0)
+    receiver.accept(page(1, range(3, 5), is_last=True), 1.0)
+    receiver.accept(page(1, range(3, 5), is_last=True), 1.0)
+    assert list(receiver.handles) == [handle(n) for n in range(5)]
+    assert receiver.is_complete
 
 
 @pytest.mark.parametrize(
@@ -112,27 +112,27 @@ def test_a_page_sent_again_changes_nothing() -> None:
     ],
 )
 def test_invalid_page_is_rejected(wrong: ChunkReport, words: str) -> None:
-    intake = ReportIntake(5, 0.0)
-    intake.accept(page(0, range(3)), 1.0)
+    receiver = ReportReceiver(5, 0.0)
+    receiver.accept(page(0, range(3)), 1.0)
     with pytest.raises(InvalidArgument, match=words):
-        intake.accept(wrong, 2.0)
-    assert len(intake.handles) == 3
+        receiver.accept(wrong, 2.0)
+    assert len(receiver.handles) == 3
 
 
 def test_nothing_follows_the_last_page() -> None:
-    intake = ReportIntake(5, 0.0)
-    intake.accept(page(0, range(3), is_last=True), 1.0)
+    receiver = ReportReceiver(5, 0.0)
+    receiver.accept(page(0, range(3), is_last=True), 1.0)
     with pytest.raises(InvalidArgument, match="does not follow"):
-        intake.accept(page(1, range(3, 4)), 1.0)
+        receiver.accept(page(1, range(3, 4)), 1.0)
 
 
 def test_the_last_change_of_a_chunk_counts() -> None:
     recent = RecentChanges()
     assert not recent.was_added(handle(1))
     assert not recent.was_removed(handle(1))
-    recent.note([handle(1)], 1.0, is_held=True)
-    recent.note([handle(2)], 2.0, is_held=False)
-    recent.note([handle(1)], 3.0, is_held=False)
+    recent.record([handle(1)], 1.0, is_held=True)
+    recent.record([handle(2)], 2.0, is_held=False)
+    recent.record([handle(1)], 3.0, is_held=False)
     assert recent.was_removed(handle(1))
     assert not recent.was_added(handle(1))
     recent.forget_before(2.5)
@@ -144,7 +144,7 @@ def test_the_last_change_of_a_chunk_counts() -> None:
 def test_recent_changes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_report, "CHANGES_KEPT_MAX", 3)
     recent = RecentChanges()
-    recent.note([handle(n) for n in range(5)], 1.0, is_held=True)
+    recent.record([handle(n) for n in range(5)], 1.0, is_held=True)
     assert len(recent) == 3
     assert not recent.was_added(handle(1))
     assert recent.was_added(handle(4))

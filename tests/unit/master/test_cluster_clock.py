@@ -10,7 +10,7 @@ import pytest
 from dfs.feature_level import LEVEL_FIRST
 from dfs.master import cluster_clock
 from dfs.master.cluster_clock import ALONE_AFTER_S, MEMORY_S, TOLERANCE_MS, ClusterClock, bounds_of
-from dfs.master.duties import GarbageDuty, OptionsDuty, TrashDuty, all_duties
+from dfs.master.tasks import GarbageTask, OptionsTask, TrashTask, all_tasks
 from dfs.net.auth import Rights, check_token
 from dfs.net.messages import (
     Delete,
@@ -60,7 +60,7 @@ def clock_among(*ahead_s: float, own_s: float = 0.0) -> tuple[FakeClock, Cluster
     true_ms = own.wall_ms()
     clock = ClusterClock(own)
     for number, seconds in enumerate(ahead_s):
-        clock.note(f"n{number}", true_ms + round(seconds * 1000))
+        clock.record(f"n{number}", true_ms + round(seconds * 1000))
     own.step_wall(own_s)
     return own, clock, true_ms
 
@@ -84,7 +84,7 @@ def test_old_samples_expire() -> None:
     own, clock, _ = clock_among(0, 0, own_s=DAY_S)
     assert clock.wall_ms() != own.wall_ms()
     own.advance(MEMORY_S + 1)
-    clock.note("n0", own.wall_ms())
+    clock.record("n0", own.wall_ms())
     assert clock.wall_ms() == own.wall_ms()
 
 
@@ -94,7 +94,7 @@ def test_many_clocks_are_not_compared_on_every_sample(monkeypatch: pytest.Monkey
     own, clock, true_ms = clock_among(*[0.0] * 1000, own_s=DAY_S)
     assert compare.call_count < 500
     own.advance(2)
-    clock.note("n0", true_ms + 2000)
+    clock.record("n0", true_ms + 2000)
     assert abs(clock.wall_ms() - true_ms - 2000) <= TOLERANCE_MS
 
 
@@ -106,7 +106,7 @@ def test_cluster_time_is_correct_after_suspend(monkeypatch: pytest.MonkeyPatch) 
     clock = ClusterClock(own)
     true_ms = own.wall_ms()
     for node in ("m2", "m3"):
-        clock.note(node, true_ms)
+        clock.record(node, true_ms)
     slept_s = 1_800.0
     assert abs(clock.wall_ms() - (true_ms + 1_800_000)) <= TOLERANCE_MS
 
@@ -132,9 +132,9 @@ async def started() -> tuple[MasterTrio, list[PretendServer]]:
     return trio, servers
 
 
-async def do_duties(trio: MasterTrio) -> None:
+async def run_tasks(trio: MasterTrio) -> None:
     service = trio.leader
-    for duty in all_duties(
+    for task in all_tasks(
         config=trio.config,
         state=service.state,
         view=service.view,
@@ -142,19 +142,19 @@ async def do_duties(trio: MasterTrio) -> None:
         leadership=service.leadership,
         clock=trio.clock,  # the daemon passes the local clock
     ):
-        if isinstance(duty, (OptionsDuty, TrashDuty, GarbageDuty)):
-            await duty.run_once()
+        if isinstance(task, (OptionsTask, TrashTask, GarbageTask)):
+            await task.run_once()
 
 
 def test_a_leader_whose_clock_is_days_ahead_expires_nothing_early() -> None:
     async def test() -> None:
         trio, servers = await started()
-        await do_duties(trio)
+        await run_tasks(trio)
         await trio.store("/f")
         await trio.ask(Delete(trio.call(), "/f"))
         true_ms = trio.clock.wall_ms()
         trio.clock.step_wall(10 * DAY_S)
-        await do_duties(trio)
+        await run_tasks(trio)
         assert trio.leader.state.trash_count == 1
         assert trio.leader.state.clock_ms <= true_ms + 2 * TOLERANCE_MS
         reply = await beat(servers[0], true_ms)
@@ -187,10 +187,10 @@ def test_new_master_does_not_jump_the_state_clock_before_sampling_others() -> No
         trio.clock.step_wall(10 * DAY_S)
         await trio.start_master("m2")
         trio.group.elect("m2")
-        await do_duties(trio)
+        await run_tasks(trio)
         assert trio.leader.state.clock_ms == state_ms
         trio.clock.advance(ALONE_AFTER_S + 1)
-        await do_duties(trio)
+        await run_tasks(trio)
         assert trio.leader.state.clock_ms == trio.clock.wall_ms(), "without other samples, it trusts its own clock"
 
     run(test())

@@ -17,26 +17,26 @@ class Moving:
     """Fake addresses that change at the third check."""
 
     def __init__(self) -> None:
-        self.looks = 0
+        self.checks = 0
 
     def have_moved(self) -> bool:
-        self.looks += 1
-        return self.looks == 3
+        self.checks += 1
+        return self.checks == 3
 
 
-async def wait_for_end(late: Moving, *, is_told: bool) -> None:
+async def wait_for_end(late: Moving, *, is_stopped: bool) -> None:
     stop = asyncio.Event()
-    if is_told:
+    if is_stopped:
         stop.set()
     async with asyncio.timeout(WAIT_S):
-        await daemon._stopped_or_moved(stop, cast(LateAddresses, late))
+        await daemon._wait_for_stop_or_address_change(stop, cast(LateAddresses, late))
 
 
-@pytest.mark.parametrize(("is_told", "looks"), [(False, 3), (True, 0)])
+@pytest.mark.parametrize(("is_stopped", "checks"), [(False, 3), (True, 0)])
 def test_master_serves_until_stopped_or_its_address_changes(
-    monkeypatch: pytest.MonkeyPatch, is_told: bool, looks: int
+    monkeypatch: pytest.MonkeyPatch, is_stopped: bool, checks: int
 ) -> None:
     monkeypatch.setattr(daemon, "MOVED_EVERY_S", 0.001)
     late = Moving()
-    asyncio.run(wait_for_end(late, is_told=is_told))
-    assert late.looks == looks
+    asyncio.run(wait_for_end(late, is_stopped=is_stopped))
+    assert late.checks == checks

@@ -111,8 +111,8 @@ def test_new_leader_reports_no_server_drained_before_liveness_is_known() -> None
     run(test())
 
 
-@pytest.mark.parametrize("is_led_anew", [False, True])
-def test_no_server_is_drained_until_a_restarted_server_has_reported(is_led_anew: bool) -> None:
+@pytest.mark.parametrize("has_new_leader", [False, True])
+def test_no_server_is_drained_until_a_restarted_server_has_reported(has_new_leader: bool) -> None:
     async def test() -> None:
         scene = await Scene.begin(3, replication=2)
         handles = await scene.store("/f", 20)
@@ -121,7 +121,7 @@ def test_no_server_is_drained_until_a_restarted_server_has_reported(is_led_anew:
         assert (await scene.status())[1]["c1"].mode == "drained"
         scene.servers["c2"].replicas.clear()  # its disk was replaced
         scene.servers["c2"].incarnation = b"another"
-        if is_led_anew:
+        if has_new_leader:
             scene.trio.group.elect("m2")
         others = scene.servers["c2"], scene.servers["c3"]
         for _ in range(20):
@@ -355,7 +355,7 @@ def test_balance_waits_while_chunks_need_repair() -> None:
         await scene.pass_time(11)
         await scene.trio.ask(BalanceServers("start", 0.01))
         service = scene.trio.leader
-        await service.healing_duties()[0].run_once()
+        await service.healing_tasks()[0].run_once()
         orders = list(service.healing.copies)
         assert orders
         assert {order.plan.work.name for order in orders} == {"COPY"}

@@ -71,24 +71,24 @@ SHAPES: st.SearchStrategy[Shape] = st.recursive(
 @given(SHAPES, st.integers(1, 12))
 def test_pages_of_any_size_match_a_plain_walk(shape: Shape, limit: int) -> None:
     root = tree_of(shape)
-    told: dict[str, list[Extent]] = {}
+    returned: dict[str, list[Extent]] = {}
     order: list[str] = []
     directories = 0
     for page in pages(root, limit):
         assert sum(1 + len(found.extents) for found in page.files) + page.directory_count <= limit + 1
         directories += page.directory_count
         for found in page.files:
-            if found.path not in told:
+            if found.path not in returned:
                 order.append(found.path)
-            assert found.first_extent == len(told.setdefault(found.path, []))
-            told[found.path] += found.extents
+            assert found.first_extent == len(returned.setdefault(found.path, []))
+            returned[found.path] += found.extents
     expected = list(naive_walk(root))
     files = {path: node for path, node in expected if isinstance(node, File)}
     assert order == list(files)
     assert directories == len(expected) - len(files)
     for path, file in files.items():
         count = extents.count(file.extents)
-        assert told[path] == list(extents.window(file.extents, file.size, 0, max(1, count))[1])
+        assert returned[path] == list(extents.window(file.extents, file.size, 0, max(1, count))[1])
 
 
 @settings(max_examples=40, deadline=None)

@@ -9,8 +9,8 @@ import pytest
 from dfs.ids import ChunkHandle
 from dfs.master.healing import monitor as monitor_module
 from dfs.master.healing import repair as repair_module
-from dfs.master.healing.duties import REFILLED_MAX, Ordering
 from dfs.master.healing.garbage import RESEND_AFTER_S
+from dfs.master.healing.tasks import REFILLED_MAX, CopyScheduler
 from dfs.master.state.commands import ChangeReplicas
 from dfs.net.messages import (
     Allocate,
@@ -127,7 +127,7 @@ def test_lost_replica_is_detected_during_continuous_puts() -> None:
             chunk, extent = NewChunk(handle, MIB, 7, chain), NewExtent(0, 0, MIB)
             await scene.trio.ask(CommitFile(scene.trio.call(), f"/{number}", (chunk,), (extent,), 3))
             for _ in range(3):
-                await reports.settle_unclaimed()  # as after each abandoned put
+                await reports.recheck_unclaimed()  # as after each abandoned put
             scene.trio.clock.advance(1)
             for server in (loser, others[1]):  # these report it late
                 await server.beat(added=[server.put(handle, MIB, 7)])
@@ -343,10 +343,10 @@ def test_surplus_on_a_dead_server_is_not_rechecked(monkeypatch: pytest.MonkeyPat
         handle, server = await unlisted(scene)
         scene.away = {server.name}
         await scene.pass_time(5)
-        judged = Mock(wraps=scene.trio.leader.reports.is_spare)
-        monkeypatch.setattr(scene.trio.leader.reports, "is_spare", judged)
+        is_spare = Mock(wraps=scene.trio.leader.reports.is_spare)
+        monkeypatch.setattr(scene.trio.leader.reports, "is_spare", is_spare)
         await scene.pass_time(10)
-        assert not judged.called
+        assert not is_spare.called
         scene.away = set()
         await scene.pass_time(5)
         assert handle not in server.replicas
@@ -360,13 +360,13 @@ def test_replica_deleted_while_being_relisted_does_not_count(monkeypatch: pytest
         handle, server = await unlisted(scene)
         propose_or_raise = scene.trio.leader.leadership.propose_or_raise
 
-        async def decree_late(command: Message) -> Message:
+        async def propose_late(command: Message) -> Message:
             if isinstance(command, ChangeReplicas) and not scene.fetched() and handle in server.replicas:
                 del server.replicas[handle]
                 await server.beat(removed=[handle])
             return await propose_or_raise(command)
 
-        monkeypatch.setattr(scene.trio.leader.leadership, "propose_or_raise", decree_late)
+        monkeypatch.setattr(scene.trio.leader.leadership, "propose_or_raise", propose_late)
         scene.away = {min(scene.holders(handle))}
         await scene.pass_time(20)
         assert scene.fetched() == 1, "a copy was made instead"
@@ -390,7 +390,7 @@ def test_a_failed_copy_is_tried_elsewhere_after_a_pause() -> None:
         target = next(server for server in scene.servers.values() if server.server_id == order.plan.target)
         await target.beat(copy_failures=[CopyFailure(handle, "disk_full", "no room")])
         assert not len(service.healing.copies)
-        assert service.healing.copies.is_barred(handle, scene.trio.clock.monotonic())
+        assert service.healing.copies.is_backing_off(handle, scene.trio.clock.monotonic())
         await scene.pass_time(8)
         assert len(scene.alive_holders(handle)) == 3
         assert not target.fetched
@@ -408,11 +408,11 @@ def test_unacknowledged_order_is_resent_and_then_reassigned() -> None:
         others = [name for name in scene.servers if name not in scene.holders(handle) and name != deaf.name]
         scene.away = {min(scene.holders(handle)), deaf.name, *others}
         service = scene.trio.leader
-        heard = 0
+        received = 0
         for _ in range(40):
-            heard += len((await deaf.beat()).copies)
+            received += len((await deaf.beat()).copies)
             await scene.pass_time(1)
-        assert heard >= 3
+        assert received >= 3
         scene.away = {min(scene.holders(handle)), deaf.name}
         await scene.pass_time(20)
         assert len(scene.holders(handle) - scene.away) == 3
@@ -424,7 +424,7 @@ def test_unacknowledged_order_is_resent_and_then_reassigned() -> None:
 def test_order_is_not_lost_before_its_server_can_acknowledge_it() -> None:
     async def test() -> None:
         scene = await Scene.begin(5, heartbeat_interval_s=30.0, dead_after_s=60.0, repair_after_s=60.0)
-        scene.turn_s = 30
+        scene.interval_s = 30
         handles = await scene.store("/f", 10)
         scene.away = {"c1"}
         await scene.pass_time(600)
@@ -613,7 +613,7 @@ def test_a_small_chunk_is_copied_though_there_is_no_room_for_many_large_ones(
     monkeypatch: pytest.MonkeyPatch, files: int, replication: int
 ) -> None:
     monkeypatch.setattr(monitor_module, "LOW_WATER", 5)
-    monkeypatch.setitem(Ordering.order.__kwdefaults__, "seen_max", REFILLED_MAX)
+    monkeypatch.setitem(CopyScheduler.order.__kwdefaults__, "seen_max", REFILLED_MAX)
 
     async def test() -> None:
         scene = await Scene.begin(4)

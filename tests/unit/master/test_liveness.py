@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dfs.ids import ServerId
-from dfs.master.healing.servers import NEVER_HEARD_S, ClusterView, Liveness, Transition
+from dfs.master.healing.servers import NEVER_SEEN_S, ClusterView, Liveness, Transition
 from dfs.net.messages import Heartbeat
 from dfs.net.parts import DiskReport
 
@@ -28,7 +28,7 @@ def test_server_becomes_late_then_dead_and_a_heartbeat_revives_it() -> None:
     assert it.liveness(A, 103.1) is Liveness.LATE
     assert it.liveness(A, 110.0) is Liveness.LATE
     assert it.liveness(A, 110.1) is Liveness.DEAD
-    assert it.heard(beat(A), 120.0)
+    assert it.record_heartbeat(beat(A), 120.0)
     assert it.liveness(A, 120.0) is Liveness.ALIVE
 
 
@@ -38,7 +38,7 @@ def test_new_leader_presumes_servers_alive_only_for_dead_after() -> None:
     assert it.offered([A, B], 110.0) == {A, B}
     assert it.liveness(A, 110.1) is Liveness.DEAD
     assert it.offered([A, B], 110.1) == set()
-    assert it.age_s(A, 105.0) == NEVER_HEARD_S
+    assert it.age_s(A, 105.0) == NEVER_SEEN_S
 
 
 def test_reset_clears_the_view() -> None:
@@ -46,21 +46,21 @@ def test_reset_clears_the_view() -> None:
     it.register(A, b"1", HOME, 1000, 100.0)
     it.reset(200.0)
     assert it.get(A) is None
-    assert not it.heard(beat(A), 200.0)
+    assert not it.record_heartbeat(beat(A), 200.0)
     assert it.liveness(A, 201.0) is Liveness.LATE
 
 
 def test_heartbeat_from_another_incarnation_is_rejected() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
-    assert not it.heard(beat(A, b"2"), 105.0)
+    assert not it.record_heartbeat(beat(A, b"2"), 105.0)
     assert it.age_s(A, 105.0) == 5.0
 
 
 def test_restart_at_the_same_address_is_accepted_immediately() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
-    assert it.twin_of(A, b"2", HOME, 100.1) is None
+    assert it.duplicate_of(A, b"2", HOME, 100.1) is None
     it.register(A, b"2", HOME, 1000, 100.1)
     assert it.known(A, b"2") is not None
     assert it.known(A, b"1") is None
@@ -69,16 +69,16 @@ def test_restart_at_the_same_address_is_accepted_immediately() -> None:
 def test_a_copied_identity_is_refused_while_the_first_one_lives() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
-    twin = it.twin_of(A, b"2", AWAY, 102.0)
-    assert twin is not None
-    assert twin.address == HOME
-    assert it.twin_of(A, b"2", AWAY, 102.1) is None, "no heartbeat for two intervals: the server moved"
+    duplicate = it.duplicate_of(A, b"2", AWAY, 102.0)
+    assert duplicate is not None
+    assert duplicate.address == HOME
+    assert it.duplicate_of(A, b"2", AWAY, 102.1) is None, "no heartbeat for two intervals: the server moved"
 
 
 def test_the_same_incarnation_registers_again_without_losing_its_heartbeat() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
-    it.heard(beat(A), 101.0)
+    it.record_heartbeat(beat(A), 101.0)
     it.register(A, b"1", HOME, 1000, 102.0)
     server = it.known(A, b"1")
     assert server is not None
@@ -92,7 +92,7 @@ def test_wiped_server_makes_its_former_id_dead_immediately() -> None:
     it.register(B, b"2", HOME, 1000, 101.0)
     assert it.liveness(A, 101.0) is Liveness.DEAD
     assert it.liveness(B, 101.0) is Liveness.ALIVE
-    assert not it.heard(beat(A), 101.5), "the former identity has to register again"
+    assert not it.record_heartbeat(beat(A), 101.5), "the former identity has to register again"
 
 
 def test_promised_space_decays_with_heartbeats() -> None:
@@ -101,12 +101,12 @@ def test_promised_space_decays_with_heartbeats() -> None:
     for _ in range(4):
         it.promise(A, 100)
     it.promise(B, 100)  # unknown: nothing to count
-    it.heard(beat(A), 101.0)
+    it.record_heartbeat(beat(A), 101.0)
     server = it.get(A)
     assert server is not None
     assert (server.promised_size, server.promised_count) == (200, 2)
-    it.heard(beat(A), 102.0)
-    it.heard(beat(A), 103.0)
+    it.record_heartbeat(beat(A), 102.0)
+    it.record_heartbeat(beat(A), 103.0)
     assert (server.promised_size, server.promised_count) == (50, 0)
 
 
@@ -120,7 +120,7 @@ def test_transitions_are_reported_once() -> None:
         Transition(A, Liveness.LATE, Liveness.DEAD),
         Transition(B, Liveness.LATE, Liveness.DEAD),
     ]
-    it.heard(beat(A), 112.0)
+    it.record_heartbeat(beat(A), 112.0)
     assert it.transitions([A, B], 112.0) == [Transition(A, Liveness.DEAD, Liveness.ALIVE)]
 
 
@@ -128,8 +128,8 @@ def test_master_pause_does_not_make_servers_unresponsive() -> None:
     it = view()
     it.register(A, b"1", HOME, 1000, 100.0)
     it.register(B, b"2", AWAY, 1000, 100.0)
-    it.heard(beat(B, b"2"), 160.0)  # its heartbeat was processed first after the pause
-    it.forgive(58.0, 160.0)
+    it.record_heartbeat(beat(B, b"2"), 160.0)  # its heartbeat was processed first after the pause
+    it.discount_pause(58.0, 160.0)
     assert it.liveness(A, 160.0) is Liveness.ALIVE
     assert it.age_s(A, 160.0) == 2.0
     assert it.age_s(B, 161.0) == 1.0, "the last heartbeat is never moved into the future"

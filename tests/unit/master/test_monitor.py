@@ -41,12 +41,12 @@ async def after_a_loss(endangered: int) -> tuple[Filled, list[ChunkHandle]]:
 def test_urgent_chunk_at_the_end_of_the_map_is_found_with_a_full_backlog() -> None:
     async def scenario() -> None:
         filled, (endangered,) = await after_a_loss(1)
-        sight = filled.trio.leader.monitor
-        await sight.look()
-        first, *others = sight.waiting(Work.COPY)
+        replication_monitor = filled.trio.leader.monitor
+        await replication_monitor.refresh()
+        first, *others = replication_monitor.waiting(Work.COPY)
         assert first.rank[0] == 1
-        assert sight.take(first, KEPT) == [endangered]
-        assert [len(sight.take(bucket, 2 * KEPT)) for bucket in others] == [KEPT]
+        assert replication_monitor.take(first, KEPT) == [endangered]
+        assert [len(replication_monitor.take(bucket, 2 * KEPT)) for bucket in others] == [KEPT]
 
     asyncio.run(scenario())
 
@@ -56,21 +56,21 @@ def test_backlog_is_kept_when_a_scan_resumes() -> None:
 
     async def scenario() -> None:
         filled, _ = await after_a_loss(1)
-        sight = filled.trio.leader.monitor
-        await sight.look()
-        bucket = sight.waiting(Work.COPY)[-1]
-        known = sight.take(bucket, KEPT)[: KEPT // 2][::-1]  # not in the order of the map
-        sight.give_back(bucket, known)
+        replication_monitor = filled.trio.leader.monitor
+        await replication_monitor.refresh()
+        bucket = replication_monitor.waiting(Work.COPY)[-1]
+        known = replication_monitor.take(bucket, KEPT)[: KEPT // 2][::-1]  # not in the order of the map
+        replication_monitor.requeue(bucket, known)
         healed = known[0]
         state, healthy = filled.trio.leader.state, filled.servers[1:]
-        taker = next(server for server in healthy if healed not in server.replicas)
+        server = next(server for server in healthy if healed not in server.replicas)
         now_ms = filled.trio.clock.wall_ms()
-        state.apply(now_ms, ChangeReplicas(taker.server_id, (ReplicaChange(healed, True, SIZE, CRC),)))
+        state.apply(now_ms, ChangeReplicas(server.server_id, (ReplicaChange(healed, True, SIZE, CRC),)))
         filled.trio.clock.advance(1)
         for server in healthy:
             await server.beat()
-        await sight.look()
-        again = sight.take(bucket, KEPT)
+        await replication_monitor.refresh()
+        again = replication_monitor.take(bucket, KEPT)
         assert len(again) == KEPT
         assert again[: len(known) - 1] == known[1:]
         assert healed not in again

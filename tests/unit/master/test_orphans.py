@@ -11,10 +11,10 @@ import pytest
 from dfs.errors import Conflict, InvalidArgument, NotEnoughServers
 from dfs.ids import ChunkHandle, allocated_ms, new_chunk_handle
 from dfs.master.chunk_report import ORPHANS_MAX
-from dfs.master.duties import OptionsDuty
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import REPORT_EVERY_S
 from dfs.master.state import parts as limits
+from dfs.master.tasks import OptionsTask
 from dfs.net.messages import Allocate, AllocateReply, CommitFile, Delete, EmptyTrash, MakeDirectory, Touch, Undelete
 from dfs.net.parts import AllocatedChunk, NewChunk, NewExtent
 from tests.support.in_process.masters import MasterTrio, PretendServer
@@ -32,13 +32,13 @@ async def started(**settings: Any) -> tuple[MasterTrio, PretendServer]:
     server = PretendServer(trio, 1)
     await server.join()
     await trio.leader.reports.compare_next()
-    await bring_options(trio)
+    await update_options(trio)
     return trio, server
 
 
-async def bring_options(trio: MasterTrio) -> None:
+async def update_options(trio: MasterTrio) -> None:
     """Have the leader update the state's options and clock."""
-    await OptionsDuty(trio.config, trio.leader.state, trio.leader.leadership).run_once()
+    await OptionsTask(trio.config, trio.leader.state, trio.leader.leadership).run_once()
 
 
 async def written(trio: MasterTrio, server: PretendServer) -> ChunkHandle:
@@ -55,7 +55,7 @@ def commit_of(trio: MasterTrio, server: PretendServer, handle: ChunkHandle) -> C
     return CommitFile(trio.call(), "/f", (chunk,), (NewExtent(0, 0, 1000),), 1)
 
 
-async def ordered_away(server: PretendServer) -> set[ChunkHandle]:
+async def ordered_deletions(server: PretendServer) -> set[ChunkHandle]:
     """Send a full report, and return the chunks whose deletion is ordered in the replies."""
     return {order.handle for reply in await server.report() for order in reply.orders}
 
@@ -65,8 +65,8 @@ def test_chunk_ordered_deleted_can_never_be_committed() -> None:
         trio, server = await started()
         handle = await written(trio, server)
         trio.clock.advance(GRACE_S + 1)
-        await bring_options(trio)
-        assert await ordered_away(server) == {handle}
+        await update_options(trio)
+        assert await ordered_deletions(server) == {handle}
         error = await trio.refused(commit_of(trio, server, handle))
         assert isinstance(error, Conflict)
         assert "store the bytes again" in error.message
@@ -83,11 +83,11 @@ def test_committable_chunk_is_never_ordered_deleted() -> None:
         handle = await written(trio, server)
         server.put(handle, 1000, 7)
         trio.clock.advance(GRACE_S - 1)
-        assert await ordered_away(server) == set()
+        assert await ordered_deletions(server) == set()
         await trio.ask(commit_of(trio, server, handle))
         trio.clock.advance(2 * GRACE_S)
-        await bring_options(trio)
-        assert await ordered_away(server) == set(), "a committed chunk is kept regardless of age"
+        await update_options(trio)
+        assert await ordered_deletions(server) == set(), "a committed chunk is kept regardless of age"
 
     run(test())
 
@@ -99,9 +99,9 @@ def test_deposed_leader_does_not_delete_what_its_successor_may_have_committed() 
         old = trio.leader.state
         trio.clock.advance(10 * GRACE_S)  # no command was applied, so the state clock has not advanced
         assert allocated_ms(handle) >= old.horizon_ms
-        assert await ordered_away(server) == set()
+        assert await ordered_deletions(server) == set()
         await trio.ask(commit_of(trio, server, new_chunk_handle(trio.clock.wall_ms())))
-        assert await ordered_away(server) == {handle}, "a command has advanced the state clock"
+        assert await ordered_deletions(server) == {handle}, "a command has advanced the state clock"
 
     run(test())
 
@@ -118,7 +118,7 @@ def test_deposed_leader_may_allocate_because_the_real_leader_validates_the_commi
         await trio.ask(commit_of(trio, server, good.handle))  # the data is where the commit says, so it is valid
         await trio.ask(Delete(trio.call(), "/f", skip_trash=True))
         trio.clock.advance(GRACE_S + 1)
-        await bring_options(trio)
+        await update_options(trio)
         assert isinstance(await trio.refused(commit_of(trio, server, late.handle)), Conflict)
         assert isinstance(await trio.refused(Allocate(1), to="m1"), NotEnoughServers), "it receives no more heartbeats"
 
@@ -142,11 +142,11 @@ def test_longer_grace_period_does_not_revive_orphans() -> None:
         trio, server = await started()
         handle = await written(trio, server)
         trio.clock.advance(GRACE_S + 1)
-        await bring_options(trio)
+        await update_options(trio)
         before = trio.leader.state.horizon_ms
-        assert await ordered_away(server) == {handle}
+        assert await ordered_deletions(server) == {handle}
         longer = MasterTrio(orphan_grace_s=100 * GRACE_S)
-        await OptionsDuty(longer.config, trio.leader.state, trio.leader.leadership).run_once()
+        await OptionsTask(longer.config, trio.leader.state, trio.leader.leadership).run_once()
         assert trio.leader.state.orphan_grace_ms == 100_000 * GRACE_S
         assert trio.leader.state.horizon_ms == before
         assert isinstance(await trio.refused(commit_of(trio, server, handle)), Conflict)
@@ -160,7 +160,7 @@ def test_leader_with_a_lagging_clock_allocates_committable_chunks() -> None:
         trio.clock.step_wall(-100 * GRACE_S)
         handle = await written(trio, server)
         await trio.ask(commit_of(trio, server, handle))
-        assert await ordered_away(server) == set()
+        assert await ordered_deletions(server) == set()
 
     run(test())
 
@@ -176,8 +176,8 @@ def test_masters_that_lost_their_state_delete_nothing_of_the_old_one(caplog: pyt
         server.trio = trio
         await server.join()
         trio.clock.advance(10 * GRACE_S)
-        await bring_options(trio)
-        assert await ordered_away(server) == set()
+        await update_options(trio)
+        assert await ordered_deletions(server) == set()
         assert any("foreign_replicas_kept" in record.getMessage() for record in caplog.records)
         for _ in range(2):
             await server.report()
@@ -199,11 +199,11 @@ def test_state_created_with_a_lagging_clock_keeps_replicas_of_the_old_state() ->
             server.put(new_chunk_handle(round(true_ms - 5_000 * GRACE_S) - age_s), 1000, 7)
         await server.join()
         trio.clock.advance(1000 * GRACE_S)
-        await bring_options(trio)
+        await update_options(trio)
         assert trio.leader.state.born_ms < true_ms - 6_000 * GRACE_S < trio.leader.state.horizon_ms
         await server.beat()
         await trio.store("/new")
-        assert await ordered_away(server) == set()
+        assert await ordered_deletions(server) == set()
         assert not (await server.beat()).orders
         assert trio.leader.cluster_view().stray_count == 2 * ORPHANS_MAX
 
@@ -216,9 +216,9 @@ def test_orphans_are_collected_without_any_restart() -> None:
         handle = await written(trio, server)
         assert not (await server.beat()).must_report
         trio.clock.advance(REPORT_EVERY_S + 1)
-        await bring_options(trio)
+        await update_options(trio)
         assert (await server.beat()).must_report, "full reports are requested periodically"
-        assert await ordered_away(server) == {handle}
+        assert await ordered_deletions(server) == {handle}
         await trio.leader.reports.compare_next()
         assert not (await server.beat()).must_report
 
@@ -229,7 +229,7 @@ def test_creation_time_and_horizon_survive_a_checkpoint() -> None:
     async def test() -> None:
         trio, _ = await started()
         trio.clock.advance(5 * GRACE_S)
-        await bring_options(trio)
+        await update_options(trio)
         state, loaded = trio.leader.state, MasterState()
         loaded.load(list(state.dump()))
         assert 0 < state.born_ms < state.horizon_ms

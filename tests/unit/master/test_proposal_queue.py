@@ -35,7 +35,7 @@ from dfs.raft.replicated_log import Waiter
 WAIT_S = 30.0
 
 
-class PretendLeadership:
+class FakeLeadership:
     """A fake log in which the test decides the outcome of each command."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class PretendLeadership:
     no_reply = staticmethod(Leadership.no_reply)
 
 
-class PretendTails:
+class FakeTails:
     """A fake tail coordinator that finishes sealing when the test sets `sealed`."""
 
     def __init__(self) -> None:
@@ -74,8 +74,8 @@ class Changes:
     """A `ProposalQueue` with fake dependencies."""
 
     def __init__(self) -> None:
-        self.leadership, self.tails, self.meter = PretendLeadership(), PretendTails(), MasterMeter()
-        self.filter = ProposalQueue(
+        self.leadership, self.tails, self.meter = FakeLeadership(), FakeTails(), MasterMeter()
+        self.queue = ProposalQueue(
             cast(Leadership, self.leadership), cast(TailCoordinator, self.tails), MasterState(), self.meter
         )
         self._session = new_session_id()
@@ -84,7 +84,7 @@ class Changes:
     def ask(self, path: str = "/a", *, seconds: float = WAIT_S, sequence: int = 0) -> DirectFuture:
         self._sequence = sequence or self._sequence + 1
         call = CallId(self._session, self._sequence, self._sequence)
-        return self.filter.wait(Touch(call, path), Deadline.after(seconds))
+        return self.queue.wait(Touch(call, path), Deadline.after(seconds))
 
 
 def run(test: Callable[[Changes], Any]) -> None:
@@ -110,18 +110,18 @@ def test_mutation_is_answered_from_the_log_callback() -> None:
 
 
 @pytest.mark.parametrize(
-    ("told", "heard"),
+    ("error", "expected"),
     [(NotLeader("m1 does not lead"), "ask m2"), (OutcomeUnknown("leadership was lost"), "leadership was lost")],
 )
-def test_log_errors_are_passed_to_the_client(told: DfsError, heard: str) -> None:
+def test_log_errors_are_passed_to_the_client(error: DfsError, expected: str) -> None:
     async def test(changes: Changes) -> None:
         refused_later = changes.ask()
-        changes.leadership.end(None, told)
-        with pytest.raises(type(told), match=heard):
+        changes.leadership.end(None, error)
+        with pytest.raises(type(error), match=expected):
             refused_later.result()
-        changes.leadership.refuses = told
+        changes.leadership.refuses = error
         refused_at_once = changes.ask()
-        with pytest.raises(type(told)):
+        with pytest.raises(type(error)):
             refused_at_once.result()
         assert changes.meter.in_progress == {"Touch": 0}
 
@@ -178,7 +178,7 @@ def test_sealing_times_out_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -
     async def test(changes: Changes) -> None:
         waiting = changes.ask("/tail", seconds=0.5)
         changes.leadership.end(ErrorReply.of(TailOpen("records are being appended")))
-        with pytest.raises(DeadlineExceeded, match="sealed"):
+        with pytest.raises(DeadlineExceeded, match="sealing open tails"):
             await waiting
         assert changes.meter.in_progress == {"Touch": 0}
 

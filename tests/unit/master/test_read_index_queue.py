@@ -21,7 +21,7 @@ from dfs.raft.replicated_log import Waiter
 WAIT_S = 30.0
 
 
-class PretendLeadership:
+class FakeLeadership:
     """A fake leadership whose ReadIndex confirmations the test completes."""
 
     def __init__(self) -> None:
@@ -51,19 +51,19 @@ class Reads:
     """A `ReadIndexQueue` over a fake state that records its version at each read."""
 
     def __init__(self) -> None:
-        self.leadership = PretendLeadership()
+        self.leadership = FakeLeadership()
         self.meter = MasterMeter()
-        self.filter = ReadIndexQueue(cast(Leadership, self.leadership), self.meter, lambda message: message)
+        self.queue = ReadIndexQueue(cast(Leadership, self.leadership), self.meter, lambda message: message)
         self.changes = 0
         self.seen: list[tuple[str, int]] = []
 
     def ask(self, path: str, *, stale_ms: int = 0, seconds: float = WAIT_S) -> DirectFuture:
-        return self.filter.wait(Stat(path, stale_ms), self._read, Deadline.after(seconds))
+        return self.queue.wait(Stat(path, stale_ms), self._read, Deadline.after(seconds))
 
-    def ask_shortly(self, header: bytes, wait_s: float = WAIT_S) -> list[Message] | None:
+    def ask_fast_path(self, header: bytes, wait_s: float = WAIT_S) -> list[Message] | None:
         """Send a read on the fast path; return the list that will hold the reply, or None if the path declines it."""
         answers: list[Message] = []
-        way = self.filter.short_way(Stat, self._read, lambda message: not message.stale_ms)
+        way = self.queue.short_way(Stat, self._read, lambda message: not message.stale_ms)
         return answers if way(header, wait_s, answers.append) else None
 
     def _read(self, message: Stat) -> Message:
@@ -173,7 +173,7 @@ def test_read_rejected_by_the_log_fails_immediately() -> None:
 
 def test_fast_path_gives_the_same_replies_and_metrics() -> None:
     async def test(reads: Reads) -> None:
-        good, gone, bug = (reads.ask_shortly(encode(Stat(path))) for path in ("/a", "/gone", "/bug"))
+        good, gone, bug = (reads.ask_fast_path(encode(Stat(path))) for path in ("/a", "/gone", "/bug"))
         reads.changes = 1
         assert (good, gone, bug) == ([], [], [])
         reads.leadership.end()
@@ -181,10 +181,10 @@ def test_fast_path_gives_the_same_replies_and_metrics() -> None:
         assert reads.seen == [("/a", 1)]
         codes = [reply.code for answers in (gone, bug) for reply in answers or () if isinstance(reply, ErrorReply)]
         assert codes == ["not_found", "internal"]
-        late = reads.ask_shortly(encode(Stat("/b")))
+        late = reads.ask_fast_path(encode(Stat("/b")))
         reads.leadership.end(NotLeader("m1 does not lead"))
         reads.leadership.is_full = True
-        refused = reads.ask_shortly(encode(Stat("/b")))
+        refused = reads.ask_fast_path(encode(Stat("/b")))
         codes = [reply.code for answers in (late, refused) for reply in answers or () if isinstance(reply, ErrorReply)]
         assert codes == ["not_leader", "overloaded"]
         assert reads.meter.in_progress == {"Stat": 0}
@@ -196,8 +196,8 @@ def test_fast_path_gives_the_same_replies_and_metrics() -> None:
 def test_stale_or_malformed_reads_take_the_slow_path() -> None:
     async def test(reads: Reads) -> None:
         for header in (encode(Stat("/a", 100)), encode(Stat("/a", -1)), b"", b"\x91\x01", b"\x91\xa2\xff\xff"):
-            assert reads.ask_shortly(header) is None
-        assert reads.ask_shortly(encode(Stat("/a")), 600.0) == []
+            assert reads.ask_fast_path(header) is None
+        assert reads.ask_fast_path(encode(Stat("/a")), 600.0) == []
         (waiter,) = reads.leadership.waiting
         assert waiter.deadline_s <= time.monotonic() + BARRIER_TIMEOUT_S
         reads.leadership.end()

@@ -47,7 +47,7 @@ def test_changes_by_other_sessions_are_reported_once_and_own_changes_never() -> 
         first = await ask(0, feed=0)
         assert first.is_gap
         for path, session in (("/a", OTHER), ("/mine", OWN), ("/b", OTHER), ("/a", OTHER)):
-            changes.note(made(path, session))
+            changes.record(made(path, session))
         reply = await ask(first.last)
         assert sorted(reply.paths) == ["/a", "/b"]
         assert not reply.is_gap
@@ -61,10 +61,10 @@ def test_long_poll_returns_on_the_next_change_by_another_session() -> None:
         last = (await ask(0, feed=0)).last
         waiting = asyncio.ensure_future(ask(last, wait_ms=60_000))
         await asyncio.sleep(0)
-        changes.note(made("/mine", OWN))
+        changes.record(made("/mine", OWN))
         await asyncio.sleep(0)
         assert not waiting.done()
-        changes.note(made("/theirs"))
+        changes.record(made("/theirs"))
         assert (await waiting).paths == ("/theirs",)
 
     run(work)
@@ -75,11 +75,11 @@ def test_subscriber_that_missed_too_much_gets_a_gap(count: int) -> None:
     async def work(changes: RecentChanges, ask: Any) -> None:
         last = (await ask(0, feed=0)).last
         for number in range(count):
-            changes.note(made(f"/{number}"))
+            changes.record(made(f"/{number}"))
         reply = await ask(last)
         assert reply.is_gap
         assert reply.last == last + count
-        changes.note(None)  # another state was loaded
+        changes.record(None)  # another state was loaded
         assert (await ask(reply.last)).is_gap
 
     run(work)

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.healing.repair import (
-    GENTLE_COPIES_MAX,
-    GENTLE_COPIES_MIN,
-    GENTLE_SIZE_MAX,
+    LOW_PRIORITY_COPIES_MAX,
+    LOW_PRIORITY_COPIES_MIN,
+    LOW_PRIORITY_SIZE_MAX,
     SOURCE_COPIES_MAX,
     TARGET_SIZE_MAX,
     CopyCandidate,
@@ -22,7 +22,7 @@ from dfs.master.healing.repair import (
     plan_repairs,
 )
 from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
-from dfs.master.healing.survey import Bucket, Survey, Work, judge, victim_of
+from dfs.master.healing.survey import Bucket, Survey, Work, assess, victim_of
 from dfs.master.state.chunkmap import ReplicaSet
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX
@@ -46,7 +46,7 @@ def member(
         availability,
         room=room if takes else 0,
         free=room,
-        is_prompt=True,
+        is_responsive=True,
         is_confirmed=availability in LIVE,
         is_staying=availability is not Availability.LEAVING,
     )
@@ -84,7 +84,7 @@ def test_missing_count_depends_on_which_servers_may_return() -> None:
         ((lost, lost), 2, 2, False, False),
     ]:
         server_set = ServerSet(member(number, availability) for number, availability in enumerate(availabilities, 1))
-        found = judge([server_id(number) for number in range(1, len(availabilities) + 1)], goal, server_set)
+        found = assess([server_id(number) for number in range(1, len(availabilities) + 1)], goal, server_set)
         assert (found.missing_count, found.is_urgent, found.is_deferred) == (missing, urgent, deferred), availabilities
 
 
@@ -92,20 +92,23 @@ def test_surplus_counts_confirmed_replicas_only() -> None:
     members = [member(number) for number in (1, 2, 3, 4)]
     unsure = ServerSnapshot(server_id(4), "c4", "r4", Availability.PRESENT, room=GIB, is_confirmed=False)
     servers = [server_id(number) for number in (1, 2, 3, 4)]
-    assert judge(servers, 3, ServerSet(members)).surplus == 1
-    assert judge(servers, 3, ServerSet([*members[:3], unsure])).surplus == 0
+    assert assess(servers, 3, ServerSet(members)).surplus == 1
+    assert assess(servers, 3, ServerSet([*members[:3], unsure])).surplus == 0
 
 
 def test_trim_prefers_a_rack_with_two_replicas_then_the_fullest_server() -> None:
     server_set = ServerSet([member(1), member(2, rack="x"), member(3, rack="x"), member(4)])
     fills = {server_id(1): 0.9, server_id(2): 0.2, server_id(3): 0.3, server_id(4): 0.1}
-    judgement = judge([server_id(number) for number in (1, 2, 3, 4)], 3, server_set)
-    victim = victim_of(judgement, fills, None)
+    assessment = assess([server_id(number) for number in (1, 2, 3, 4)], 3, server_set)
+    victim = victim_of(assessment, fills, None)
     assert victim is not None
     assert victim.name == "c3"
     apart = ServerSet([member(number) for number in (1, 2, 3, 4)])
-    judgement = judge([server_id(number) for number in (1, 2, 3, 4)], 3, apart)
-    assert [getattr(victim_of(judgement, fills, wanted), "name", "") for wanted in (None, server_id(2))] == ["c1", "c2"]
+    assessment = assess([server_id(number) for number in (1, 2, 3, 4)], 3, apart)
+    assert [getattr(victim_of(assessment, fills, wanted), "name", "") for wanted in (None, server_id(2))] == [
+        "c1",
+        "c2",
+    ]
 
 
 # --- planning -------------------------------------------------------------------------------------
@@ -130,11 +133,16 @@ def test_target_source_and_low_priority_limits_hold() -> None:
     urgent = [candidate(number, view(1, goal=3, length=TARGET_SIZE_MAX // 4 + 1)) for number in range(20)]
     assert len(plan(urgent, ServerSet([member(1), member(2, room=100 * GIB)]))) == 20, "urgent ones have no such limit"
     rack = ServerSet([member(1, rack="a"), member(2, rack="a"), member(3, rack="b", room=100 * GIB)])
-    for length, count in ((10, GENTLE_COPIES_MAX), (GENTLE_SIZE_MAX // 20, 20), (GENTLE_SIZE_MAX, GENTLE_COPIES_MIN)):
-        gentle = [
-            candidate(number, view(1, 2, goal=2, length=length), Work.SPREAD) for number in range(2 * GENTLE_COPIES_MAX)
+    for length, count in (
+        (10, LOW_PRIORITY_COPIES_MAX),
+        (LOW_PRIORITY_SIZE_MAX // 20, 20),
+        (LOW_PRIORITY_SIZE_MAX, LOW_PRIORITY_COPIES_MIN),
+    ):
+        low_priority = [
+            candidate(number, view(1, 2, goal=2, length=length), Work.SPREAD)
+            for number in range(2 * LOW_PRIORITY_COPIES_MAX)
         ]
-        assert len(plan(gentle, rack)) == count, f"of chunks with {length} bytes"
+        assert len(plan(low_priority, rack)) == count, f"of chunks with {length} bytes"
     wide = ServerSet([member(number) for number in range(1, 8)])
     assert (
         len(plan([candidate(number, view(1, goal=2)) for number in range(2 * SOURCE_COPIES_MAX)], wide))
@@ -165,7 +173,7 @@ def test_servers_that_failed_before_are_tried_last() -> None:
 
 
 @dataclass
-class Pretended:
+class ModelCluster:
     """A model cluster that executes copies and deletions immediately. `chunks` maps number to (servers, goal)."""
 
     members: dict[int, ServerSnapshot]
@@ -200,7 +208,7 @@ class Pretended:
     def live(self, number: int) -> int:
         return sum(self.members[server].availability in LIVE for server in self.chunks[number][0])
 
-    def turn(self) -> bool:
+    def tick(self) -> bool:
         """Plan and execute one round; return whether there was any work."""
         did = False
         load = CopyLoad()
@@ -221,7 +229,7 @@ class Pretended:
         assert target not in servers, "two replicas on one server"
         assert all(self.members[source[0]].availability in LIVE and source[0] in servers for source in made.sources)
         assert self.members[target].availability is Availability.PRESENT
-        assert made.is_urgent == judge(self.view(number).servers, self.chunks[number][1], self.server_set()).is_urgent
+        assert made.is_urgent == assess(self.view(number).servers, self.chunks[number][1], self.server_set()).is_urgent
         if made.work is Work.COPY:
             self.order.append((self.live(number), number))
         servers.add(target)
@@ -229,12 +237,12 @@ class Pretended:
     def trim(self, numbers: list[int]) -> bool:
         for number in numbers:
             servers, goal = self.chunks[number]
-            judgement = judge(self.view(number).servers, goal, self.server_set())
-            racks = {m.rack for m in judgement.kept}
-            victim = victim_of(judgement, {}, None)
+            assessment = assess(self.view(number).servers, goal, self.server_set())
+            racks = {m.rack for m in assessment.kept}
+            victim = victim_of(assessment, {}, None)
             assert victim is not None
             servers.remove(victim.server_id[0])
-            kept = judge(self.view(number).servers, goal, self.server_set()).kept
+            kept = assess(self.view(number).servers, goal, self.server_set()).kept
             assert len(kept) >= goal, "trimmed below its goal"
             assert len({m.rack for m in kept}) >= min(len(racks), goal), "trimming reduced the number of racks"
         return bool(numbers)
@@ -265,16 +273,16 @@ def test_planning_until_nothing_is_left_heals_any_cluster(
         number: ({server for server in where if server in members} or {1}, goal)
         for number, (where, goal) in enumerate(chunks)
     }
-    cluster = Pretended(members, placed, Random(seed))
-    turns = 0
-    while cluster.turn():
-        turns += 1
-        assert turns < 50, "planning does not terminate"
+    cluster = ModelCluster(members, placed, Random(seed))
+    ticks = 0
+    while cluster.tick():
+        ticks += 1
+        assert ticks < 50, "planning does not terminate"
     present = sum(m.availability is Availability.PRESENT for m in members.values())
     racks = {m.rack for m in members.values() if m.availability is Availability.PRESENT}
     for number, (where, goal) in cluster.chunks.items():
-        judgement = judge(cluster.view(number).servers, goal, cluster.server_set())
-        if not judgement.live:
+        assessment = assess(cluster.view(number).servers, goal, cluster.server_set())
+        if not assessment.live:
             continue
         counted = [
             s
@@ -282,9 +290,9 @@ def test_planning_until_nothing_is_left_heals_any_cluster(
             if members[s].availability in (Availability.PRESENT, Availability.AWAITED, Availability.EXCUSED)
         ]
         assert len(counted) >= min(goal, present), f"chunk {number} on {where} is below its goal of {goal}"
-        assert not judgement.surplus
-        if len(judgement.kept) >= goal > 1 and len(racks) > 1:
-            assert len({m.rack for m in judgement.kept}) > 1, f"chunk {number} is in one rack"
+        assert not assessment.surplus
+        if len(assessment.kept) >= goal > 1 and len(racks) > 1:
+            assert len({m.rack for m in assessment.kept}) > 1, f"chunk {number} is in one rack"
 
 
 def test_the_most_endangered_chunks_are_copied_first() -> None:
@@ -292,8 +300,8 @@ def test_the_most_endangered_chunks_are_copied_first() -> None:
     members[6], members[7] = member(6, Availability.LOST), member(7, Availability.LOST)
     chunks = {number: ({1, 2, 6}, 3) for number in range(100)}
     chunks |= {number: ({1 + number % 5, 6, 7}, 3) for number in range(100, 130)}
-    cluster = Pretended(members, chunks, Random(3))
-    cluster.turn()
+    cluster = ModelCluster(members, chunks, Random(3))
+    cluster.tick()
     lives = [live for live, _ in cluster.order]
     assert lives[:30] == [1] * 30
     assert {number for _, number in cluster.order[:30]} == set(range(100, 130))
@@ -326,9 +334,9 @@ def test_draining_leaves_nothing_that_depends_on_the_server(goal: int) -> None:
     members = {number: member(number, rack=f"r{number % 2}") for number in range(1, 5)}
     members[1] = member(1, Availability.LEAVING)
     chunks = {number: (set(Random(number).sample(range(1, 5), goal)), goal) for number in range(40)}
-    cluster = Pretended(members, chunks, Random(1))
+    cluster = ModelCluster(members, chunks, Random(1))
     assert cluster.survey().left
-    while cluster.turn():
+    while cluster.tick():
         pass
     assert not cluster.survey().left
     for where, _ in cluster.chunks.values():

@@ -12,9 +12,9 @@ from dfs.config import DATA_DIRS_MAX
 from dfs.errors import InvalidArgument, NotLeader, OutcomeUnknown
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.master import chunk_report, reports
-from dfs.master.duties import GarbageDuty, OptionsDuty
 from dfs.master.healing.garbage import RESEND_AFTER_S
 from dfs.master.state.commands import ForgetServer
+from dfs.master.tasks import GarbageTask, OptionsTask
 from dfs.net import messages
 from dfs.net.messages import (
     ORDERS_MAX,
@@ -145,17 +145,17 @@ def test_restart_at_the_same_address_is_accepted_immediately_and_reports() -> No
 def test_copied_data_directory_is_rejected_while_the_original_is_alive() -> None:
     async def test() -> None:
         trio, (server,) = await started(1)
-        twin = PretendServer(trio, 1)
-        twin.incarnation, twin.address = b"twin", "10.0.9.9:7500"
+        duplicate = PretendServer(trio, 1)
+        duplicate.incarnation, duplicate.address = b"twin", "10.0.9.9:7500"
         trio.clock.advance(1.5)
         with pytest.raises(InvalidArgument, match=r"live server at 10\.0\.1\.1:7500.*copied"):
-            await twin.register()
+            await duplicate.register()
         known = trio.leader.state.server(server.server_id)
         assert known is not None
         assert known.address == server.address, "the registry still sends clients to the first one"
         assert not (await server.beat()).must_register, "the first one is left alone"
         trio.clock.advance(2.5)
-        await twin.register()
+        await duplicate.register()
         assert (await server.beat()).must_register
         with pytest.raises(InvalidArgument, match="copied"):
             await server.register()
@@ -166,10 +166,10 @@ def test_copied_data_directory_is_rejected_while_the_original_is_alive() -> None
 def test_copy_that_reaches_a_new_leader_first_does_not_displace_the_original() -> None:
     async def test() -> None:
         trio, (server,) = await started(1)
-        twin = PretendServer(trio, 1)
-        twin.incarnation, twin.address = b"twin", "10.0.9.9:7500"
+        duplicate = PretendServer(trio, 1)
+        duplicate.incarnation, duplicate.address = b"twin", "10.0.9.9:7500"
         trio.group.elect("m2")
-        refusal, nothing = await asyncio.gather(twin.register(), server.register(), return_exceptions=True)
+        refusal, nothing = await asyncio.gather(duplicate.register(), server.register(), return_exceptions=True)
         assert isinstance(refusal, InvalidArgument)
         assert "copied" in refusal.message
         assert nothing is None
@@ -334,9 +334,9 @@ async def released(trio: MasterTrio, path: str) -> None:
     await trio.ask(Delete(trio.call(), path, skip_trash=True))
 
 
-def garbage_duty(trio: MasterTrio) -> GarbageDuty:
+def garbage_task(trio: MasterTrio) -> GarbageTask:
     service = trio.leader
-    return GarbageDuty(trio.config, service.state, service.view, service.reports, trio.clock)
+    return GarbageTask(trio.config, service.state, service.view, service.reports, trio.clock)
 
 
 async def rest(trio: MasterTrio, servers: list[PretendServer], seconds: int) -> None:
@@ -352,11 +352,11 @@ def test_garbage_deletion_is_ordered_after_the_grace_period_until_confirmed() ->
         trio, servers = await started(3, garbage_grace_s=5.0)
         (handle,) = await stored(trio, servers, "/f")
         await released(trio, "/f")
-        duty = garbage_duty(trio)
-        await duty.run_once()
+        task = garbage_task(trio)
+        await task.run_once()
         assert (await servers[0].beat()).orders == (), "clients may still be reading"
         await rest(trio, servers, 6)
-        await duty.run_once()
+        await task.run_once()
         assert (await servers[0].beat()).orders == (DeleteReplica(handle),)
         assert (await servers[0].beat()).orders == (), "the order was already sent"
         trio.clock.advance(RESEND_AFTER_S)
@@ -416,7 +416,7 @@ def test_report_deletes_stale_and_orphaned_replicas_but_not_recent_ones() -> Non
         young = new_chunk_handle(trio.clock.wall_ms())
         trio.clock.advance(51)
         await servers[1].beat()
-        await OptionsDuty(trio.config, trio.leader.state, trio.leader.leadership).run_once()
+        await OptionsTask(trio.config, trio.leader.state, trio.leader.leadership).run_once()
         server.put(handle, 1000, 8)
         server.put(orphan, 1, 1)
         server.put(young, 1, 1)
@@ -436,7 +436,7 @@ def test_a_reply_carries_a_bounded_number_of_orders(monkeypatch: pytest.MonkeyPa
         for _ in range(ORDERS_MAX + 1):
             server.put(new_chunk_handle(trio.clock.wall_ms()), 1, 1)
         trio.clock.advance(101)
-        await OptionsDuty(trio.config, trio.leader.state, trio.leader.leadership).run_once()
+        await OptionsTask(trio.config, trio.leader.state, trio.leader.leadership).run_once()
         await server.register()
         (reply,) = await server.report()
         assert len(reply.orders) == ORDERS_MAX

@@ -19,12 +19,12 @@ from dfs.master.chunk_report import ORPHANS_MAX
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginLife, GiveUpWrites, RaiseLevel
 from dfs.master.state.sessions import WriterTable
-from dfs.master.writers import WritersDuty
+from dfs.master.writers import WritersTask
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, CommitFile, Done, KeepWrites
 from dfs.net.parts import NewChunk, NewExtent
 from tests.support.in_process.masters import MasterTrio, PretendServer
 
-TURN_S = WritersDuty.interval_s
+INTERVAL_S = WritersTask.interval_s
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
@@ -37,7 +37,7 @@ class Scene:
     def __init__(self) -> None:
         self.trio = MasterTrio()
         self.server = PretendServer(self.trio, 1)
-        self._duties: dict[str, WritersDuty] = {}
+        self._tasks: dict[str, WritersTask] = {}
         self._ordered: set[ChunkHandle] = set()
 
     async def start(self, *, level: int = LEVEL) -> Scene:
@@ -45,24 +45,24 @@ class Scene:
         await self.server.join()
         if level == LEVEL:
             await self.trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
-        await self.turn()
+        await self.tick()
         return self
 
-    async def turn(self) -> None:
+    async def tick(self) -> None:
         service = self.trio.leader
-        if service.name not in self._duties:
+        if service.name not in self._tasks:
             arguments = service.writers, service.state, service.reports, service.leadership
-            self._duties[service.name] = WritersDuty(*arguments)
-        await self._duties[service.name].run_once()
+            self._tasks[service.name] = WritersTask(*arguments)
+        await self._tasks[service.name].run_once()
 
     async def wait(self, seconds: float, *, keeping: ChunkHandle | None = None) -> None:
         """Advance time and run the task, sending keepalives for the put of `keeping` if given."""
-        for number in range(round(seconds / TURN_S)):
-            self.trio.clock.advance(TURN_S)
+        for number in range(round(seconds / INTERVAL_S)):
+            self.trio.clock.advance(INTERVAL_S)
             await self._beat()
             if keeping is not None and number % 12 == 0:
                 await self.trio.ask(KeepWrites(keeping))
-            await self.turn()
+            await self.tick()
 
     async def written(self, count: int = 1, *, is_kept: bool = True, first: bytes = b"") -> list[ChunkHandle]:
         """Allocate chunks and write them."""
@@ -74,7 +74,7 @@ class Scene:
     async def _beat(self) -> None:
         self._ordered |= {order.handle for order in (await self.server.beat()).orders}
 
-    async def ordered_away(self) -> set[ChunkHandle]:
+    async def ordered_deletions(self) -> set[ChunkHandle]:
         """Return what the server was told to delete since the last call."""
         await self._beat()
         found, self._ordered = self._ordered, set()
@@ -97,7 +97,7 @@ def test_abandoned_put_is_deleted_immediately_and_cannot_be_committed() -> None:
         rest, (other,) = await scene.written(2, first=first), await scene.written()
         assert scene.shown() == (4, 4000)
         await scene.trio.ask(AbandonWrites(first))
-        assert await scene.ordered_away() == {first, *rest}
+        assert await scene.ordered_deletions() == {first, *rest}
         error = await scene.trio.refused(scene.commit(first, *rest))
         assert isinstance(error, Conflict)
         assert error.details == {"given_up": "yes"}
@@ -116,13 +116,13 @@ def test_only_writers_without_keepalives_expire() -> None:
         scene = await Scene().start()
         (killed,), (first,) = await scene.written(), await scene.written()
         (second,) = await scene.written(first=first)
-        await scene.wait(KEEP_WITHIN_S - 2 * TURN_S, keeping=first)
-        assert await scene.ordered_away() == set(), "it may only be slow"
-        await scene.wait(6 * TURN_S, keeping=first)
-        assert await scene.ordered_away() == {killed}
+        await scene.wait(KEEP_WITHIN_S - 2 * INTERVAL_S, keeping=first)
+        assert await scene.ordered_deletions() == set(), "it may only be slow"
+        await scene.wait(6 * INTERVAL_S, keeping=first)
+        assert await scene.ordered_deletions() == {killed}
         assert isinstance(await scene.trio.refused(KeepWrites(killed)), Conflict)
         await scene.wait(3 * KEEP_WITHIN_S, keeping=first)
-        assert first not in await scene.ordered_away()
+        assert first not in await scene.ordered_deletions()
         await scene.trio.ask(scene.commit(first, second))
 
     run(test())
@@ -133,8 +133,8 @@ def test_idle_cluster_expires_writers_and_then_stops_proposing() -> None:
         scene = await Scene().start()
         await scene.wait(KEEP_WITHIN_S)
         (killed,) = await scene.written()
-        await scene.wait(KEEP_WITHIN_S + 4 * TURN_S)
-        assert await scene.ordered_away() == {killed}
+        await scene.wait(KEEP_WITHIN_S + 4 * INTERVAL_S)
+        assert await scene.ordered_deletions() == {killed}
         await scene.server.beat(removed=[killed])
         await scene.wait(2 * KEEP_WITHIN_S)
         applied = scene.trio.leader.leadership.status().applied_index
@@ -164,14 +164,14 @@ def test_new_leader_expires_no_writer_before_a_full_timeout() -> None:
     async def test() -> None:
         scene = await Scene().start()
         (first,) = await scene.written()
-        await scene.wait(KEEP_WITHIN_S - 2 * TURN_S, keeping=first)
+        await scene.wait(KEEP_WITHIN_S - 2 * INTERVAL_S, keeping=first)
         scene.trio.group.elect("m2")
         await scene.server.join()
-        await scene.wait(KEEP_WITHIN_S - 2 * TURN_S)
-        assert await scene.ordered_away() == set()
+        await scene.wait(KEEP_WITHIN_S - 2 * INTERVAL_S)
+        assert await scene.ordered_deletions() == set()
         assert scene.shown() == (1, 1000), "the new leader learns of it from full reports"
-        await scene.wait(4 * TURN_S)
-        assert await scene.ordered_away() == {first}, "a full timeout has now passed"
+        await scene.wait(4 * INTERVAL_S)
+        assert await scene.ordered_deletions() == {first}, "a full timeout has now passed"
 
     run(test())
 
@@ -182,8 +182,8 @@ def test_paused_master_expires_no_writer() -> None:
         await scene.wait(KEEP_WITHIN_S)
         (first,) = await scene.written()
         scene.trio.clock.advance(2 * KEEP_WITHIN_S)
-        await scene.turn()
-        await scene.wait(KEEP_WITHIN_S - 2 * TURN_S)
+        await scene.tick()
+        await scene.wait(KEEP_WITHIN_S - 2 * INTERVAL_S)
         await scene.trio.ask(scene.commit(first))
 
     run(test())
@@ -196,7 +196,7 @@ def test_wall_clock_jump_expires_no_writer() -> None:
         (first,) = await scene.written()
         scene.trio.clock.step_wall(10 * KEEP_WITHIN_S)
         await scene.trio.store("/other")
-        await scene.wait(4 * TURN_S)
+        await scene.wait(4 * INTERVAL_S)
         await scene.trio.ask(scene.commit(first))
 
     run(test())
@@ -211,7 +211,7 @@ def test_chunks_without_a_writer_keep_the_old_grace(level: int, is_kept: bool) -
         (first,) = await scene.written(is_kept=is_kept)
         await scene.trio.ask(AbandonWrites(first))
         await scene.wait(2 * KEEP_WITHIN_S)
-        assert await scene.ordered_away() == set()
+        assert await scene.ordered_deletions() == set()
         (second,) = await scene.written(first=first)
         assert scene.trio.leader.state.writer_of(second) is None, "all chunks of a put use the same kind of handle"
         await scene.trio.ask(scene.commit(first, second))
@@ -244,7 +244,7 @@ def test_many_abandoned_chunks_are_deleted_but_foreign_ones_are_kept() -> None:
         await scene.server.join()
         await scene.trio.ask(AbandonWrites(mine[0]))
         await scene.wait(2 * KEEP_WITHIN_S)
-        assert await scene.ordered_away() == set(mine)
+        assert await scene.ordered_deletions() == set(mine)
 
     run(test())
 
@@ -275,9 +275,9 @@ def test_abandoned_writes_stay_abandoned(steps: list[tuple[int, list[int], list[
     table.life = 1
     handles = [new_writers_handle(at_ms, writer, 1, 0) for at_ms in range(500) for writer in range(1, 4)]
     gone: set[ChunkHandle] = set()
-    for passed_ms, living, given_up in steps:
+    for passed_ms, active_writers, given_up in steps:
         before, now_ms = set(gone), now_ms + passed_ms
-        table.advance(now_ms - 10, living)
+        table.advance(now_ms - 10, active_writers)
         table.give_up(given_up, now_ms)
         gone = {handle for handle in handles if table.is_given_up(handle)}
         assert before <= gone

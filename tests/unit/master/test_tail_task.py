@@ -10,9 +10,9 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.tails import TailRecord
-from dfs.master.tails import SEALS_PER_TURN, TailCoordinator, TailDuty
+from dfs.master.tails import SEALS_PER_RUN, TailCoordinator, TailTask
 
-LOST = 2 * SEALS_PER_TURN + 5
+LOST = 2 * SEALS_PER_RUN + 5
 SERVERS = (ServerId(b"s" * 16),)
 
 
@@ -32,22 +32,22 @@ class Coordinator:
             raise NotEnoughServers("no server replies")
         self.tails = [tail for tail in self.tails if tail.path != path]
 
-    async def take_left_out(self) -> None:
+    async def recover_missed_seals(self) -> None:
         """Do nothing: no server missed a seal."""
 
 
 def test_tails_that_cannot_be_reached_do_not_keep_the_others_waiting() -> None:
     coordinator = Coordinator()
-    duty = TailDuty(cast(TailCoordinator, coordinator), MasterState(), cast(Leadership, None))
+    task = TailTask(cast(TailCoordinator, coordinator), MasterState(), cast(Leadership, None))
 
-    async def turns(count: int) -> None:
+    async def ticks(count: int) -> None:
         for _ in range(count):
-            await duty.run_once()
+            await task.run_once()
 
-    asyncio.run(turns(3))
+    asyncio.run(ticks(3))
     assert len(coordinator.tails) == LOST, "sealed within three runs"
-    assert len(coordinator.asked) <= 3 * SEALS_PER_TURN
-    asyncio.run(turns(3))
+    assert len(coordinator.asked) <= 3 * SEALS_PER_RUN
+    asyncio.run(ticks(3))
     assert all(coordinator.asked.count(f"/{number}") >= 2 for number in range(LOST)), (
         "the unreachable tails keep being retried"
     )

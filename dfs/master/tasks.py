@@ -10,7 +10,7 @@ from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.log import get_logger
-from dfs.master.cluster_clock import ClocksDuty
+from dfs.master.cluster_clock import ClocksTask
 from dfs.master.healing.garbage import plan_garbage
 from dfs.master.healing.servers import ClusterView, Liveness, Transition
 from dfs.master.leadership import Leadership
@@ -26,12 +26,12 @@ SESSIONS_BATCH = 1000  # sessions expired per command
 HOLDERS_BATCH = 1000  # lock holders expired per command
 LOCKS_STEP_MAX_S = 15.0  # most idle time charged per run: clients cannot renew locks while the leader is paused
 CLOCK_LATE_MAX_MS = 3_600_000  # maximum lag of the state clock while no commands are applied
-STOOD_STILL_FACTOR = 3  # missed liveness runs after which the master assumes that it was itself paused
+PAUSE_DETECTION_RUNS = 3  # missed liveness runs after which the master assumes that it was itself paused
 
 log = get_logger(__name__)
 
 
-class Duty(Protocol):
+class BackgroundTask(Protocol):
     """A background task that runs every `interval_s` seconds. Each call of `run_once` does bounded work."""
 
     name: str
@@ -42,7 +42,7 @@ class Duty(Protocol):
     async def run_once(self) -> None: ...
 
 
-class LivenessDuty:
+class LivenessTask:
     """Detects chunk servers that become unresponsive or recover, and logs the effect on replication."""
 
     name = "liveness"
@@ -50,30 +50,30 @@ class LivenessDuty:
     def __init__(self, config: ClusterConfig, state: MasterState, view: ClusterView, clock: Clock) -> None:
         self.interval_s = config.heartbeat_interval_s
         self._state, self._view, self._clock = state, view, clock
-        self._last_turn_s = clock.monotonic()
+        self._last_run_s = clock.monotonic()
 
     async def run_once(self) -> None:
         now_s = self._clock.monotonic()
-        last_turn_s = max(self._last_turn_s, self._view.began_s)  # the task does not run on a follower
-        self._last_turn_s = now_s
-        pause_s = now_s - last_turn_s - self.interval_s
-        if pause_s > STOOD_STILL_FACTOR * self.interval_s:
+        last_run_s = max(self._last_run_s, self._view.began_s)  # the task does not run on a follower
+        self._last_run_s = now_s
+        pause_s = now_s - last_run_s - self.interval_s
+        if pause_s > PAUSE_DETECTION_RUNS * self.interval_s:
             log.warning("master_stood_still", seconds=pause_s)
-            self._view.forgive(pause_s, now_s)
+            self._view.discount_pause(pause_s, now_s)
         server_ids = [server.server_id for server in self._state.servers()]
         for transition in self._view.transitions(server_ids, now_s):
-            self._tell(transition, now_s)
-        slower, recovered = self._view.judge_paces(now_s)
+            self._log_transition(transition, now_s)
+        slower, recovered = self._view.update_slow_servers(now_s)
         for event, changed in (("server_slow", slower), ("server_prompt_again", recovered)):
             for server_id in changed:
                 if (server := self._state.server(server_id)) is not None:
                     log.warning(event, server=server.name, address=server.address)
 
-    def _tell(self, transition: Transition, now_s: float) -> None:
+    def _log_transition(self, transition: Transition, now_s: float) -> None:
         server = self._state.server(transition.server_id)
         if server is None:
             return
-        facts = {"server": server.name, "address": server.address}
+        fields = {"server": server.name, "address": server.address}
         silent_s = self._view.age_s(server.server_id, now_s)
         match (transition.before, transition.after):
             case (_, Liveness.DEAD):
@@ -81,20 +81,20 @@ class LivenessDuty:
                 space = self._state.space(live)
                 log.error(
                     "server_dead",
-                    **facts,
+                    **fields,
                     silent_s=silent_s,
                     under_replicated=space.under_replicated_live,
                     missing=space.missing,
                 )
             case (Liveness.ALIVE, Liveness.LATE):
-                log.warning("server_late", **facts, silent_s=silent_s)
+                log.warning("server_late", **fields, silent_s=silent_s)
             case (Liveness.DEAD, _) | (Liveness.LATE, Liveness.ALIVE):
-                log.info("server_back", **facts)
+                log.info("server_back", **fields)
             case _:  # first seen alive, or still presumed alive: not worth a message
-                log.debug("server_judged", **facts, state=transition.after.value)
+                log.debug("server_judged", **fields, state=transition.after.value)
 
 
-class OptionsDuty:
+class OptionsTask:
     """Updates the replicated options from the leader's configuration, and advances the state clock when idle."""
 
     name = "options"
@@ -119,7 +119,7 @@ class OptionsDuty:
             await self._leadership.propose_or_raise(wanted)
 
 
-class TrashDuty:
+class TrashTask:
     """Releases expired trash entries, and continues releasing large subtrees that were deleted earlier."""
 
     name = "trash"
@@ -140,7 +140,7 @@ class TrashDuty:
             log.info("trash_expired", entries=expired)
 
 
-class SessionsDuty:
+class SessionsTask:
     """Expires the sessions of idle clients."""
 
     name = "sessions"
@@ -155,7 +155,7 @@ class SessionsDuty:
             await self._leadership.propose_or_raise(ExpireSessions(self._idle_ms, SESSIONS_BATCH))
 
 
-class LocksDuty:
+class LocksTask:
     """Releases the locks of clients that stopped renewing them."""
 
     name = "locks"
@@ -173,7 +173,7 @@ class LocksDuty:
             await self._leadership.propose_or_raise(ExpireLocks(HOLDER_SILENCE_MS, passed_ms, HOLDERS_BATCH))
 
 
-class GarbageDuty:
+class GarbageTask:
     """Queues delete orders on live servers for unreferenced chunks whose grace period has ended."""
 
     name = "garbage"
@@ -188,21 +188,21 @@ class GarbageDuty:
 
     async def run_once(self) -> None:
         now_s = self._clock.monotonic()
-        books = self._reports.books()
+        delete_queues = self._reports.delete_queues()
         plan = plan_garbage(
             self._state.chunks.garbage(self._resume_at),
-            books,
-            self._view.offered(books, now_s),
+            delete_queues,
+            self._view.offered(delete_queues, now_s),
             collect_until_ms=max(self._clock.wall_ms(), self._state.clock_ms) - self._grace_ms,
             start_at=self._resume_at,
         )
         self._resume_at = plan.resume_at
         for server_id, handles in plan.orders.items():
             for handle in handles:
-                books[server_id].add(ReplicaReport(handle, 0, 0), now_s)
+                delete_queues[server_id].add(ReplicaReport(handle, 0, 0), now_s)
 
 
-class ReportsDuty:
+class ReportsTask:
     """Compares completed full chunk reports with the chunk map, one at a time."""
 
     name = "reports"
@@ -216,7 +216,7 @@ class ReportsDuty:
             pass
 
 
-def all_duties(
+def all_tasks(
     *,
     config: ClusterConfig,
     state: MasterState,
@@ -224,38 +224,38 @@ def all_duties(
     reports: Reports,
     leadership: Leadership,
     clock: Clock,
-    healers: Sequence[Duty] = (),
-) -> list[Duty]:
-    """Return the master's general background tasks, followed by `healers` (`MasterService.healing_duties`)."""
-    by_the_cluster = leadership.clock  # expiry uses the cluster time, not the local time
+    healers: Sequence[BackgroundTask] = (),
+) -> list[BackgroundTask]:
+    """Return the master's general background tasks, followed by `healers` (`MasterService.healing_tasks`)."""
+    cluster_clock = leadership.clock  # expiry uses the cluster time, not the local time
     return [
-        LivenessDuty(config, state, view, clock),
-        OptionsDuty(config, state, leadership),
-        TrashDuty(state, leadership, by_the_cluster),
-        SessionsDuty(config, state, leadership),
-        LocksDuty(state, leadership),
-        GarbageDuty(config, state, view, reports, by_the_cluster),
-        ReportsDuty(reports),
+        LivenessTask(config, state, view, clock),
+        OptionsTask(config, state, leadership),
+        TrashTask(state, leadership, cluster_clock),
+        SessionsTask(config, state, leadership),
+        LocksTask(state, leadership),
+        GarbageTask(config, state, view, reports, cluster_clock),
+        ReportsTask(reports),
         *healers,
     ]
 
 
-async def run_duty(duty: Duty, leadership: Leadership) -> None:
-    """Run a background task periodically until cancelled. Only `ClocksDuty` also runs on followers."""
-    is_of_followers = isinstance(duty, ClocksDuty)
+async def run_periodically(task: BackgroundTask, leadership: Leadership) -> None:
+    """Run a background task periodically until cancelled. Only `ClocksTask` also runs on followers."""
+    runs_on_followers = isinstance(task, ClocksTask)
     while True:
-        await asyncio.sleep(duty.interval_s)
-        if leadership.is_leader or is_of_followers:
-            await run_turn(duty)
+        await asyncio.sleep(task.interval_s)
+        if leadership.is_leader or runs_on_followers:
+            await run_and_log_errors(task)
 
 
-async def run_turn(duty: Duty) -> None:
+async def run_and_log_errors(task: BackgroundTask) -> None:
     """Run a background task once. Failures are logged, and the next run retries."""
     try:
-        await duty.run_once()
+        await task.run_once()
     except (NotLeader, NoQuorum, OutcomeUnknown) as error:  # the next run or the next leader retries
-        log.info("duty_interrupted", duty=duty.name, reason=error.message)
+        log.info("duty_interrupted", duty=task.name, reason=error.message)
     except DfsError as error:
-        log.warning("duty_failed", duty=duty.name, code=error.code, reason=error.message)
+        log.warning("duty_failed", duty=task.name, code=error.code, reason=error.message)
     except Exception:  # one failed run must not terminate the task
-        log.exception("duty_crashed", duty=duty.name)
+        log.exception("duty_crashed", duty=task.name)

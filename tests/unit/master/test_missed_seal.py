@@ -13,7 +13,7 @@ from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ChunkCorrupt
 from dfs.ids import SessionId
 from dfs.master.state.commands import ChangeReplicas, ReplicaChange
-from dfs.master.tails import TailDuty
+from dfs.master.tails import TailTask
 from dfs.net.messages import Delete, TailReport
 from dfs.net.parts import CallId
 from tests.support.in_process.record_append import DEADLINE, PATH, TIME_MS, SimServer, TailWorld
@@ -26,7 +26,7 @@ class Scene:
         self.world = world
         world.faults.rate = world.crash_rate = world.interleave_rate = 0.0
         self.leader = world.coordinators[0]
-        self.duty = TailDuty(self.leader, world.state, self.leader._leadership)
+        self.task = TailTask(self.leader, world.state, self.leader._leadership)
         for _ in range(3):
             world.appenders[0].step()
         tail = world.state.tails.at(PATH)
@@ -45,7 +45,7 @@ class Scene:
         assert self.holders() == {self.head.name}
         return self.world.content()
 
-    def turn(self) -> None:
+    def tick(self) -> None:
         """Send a tail report from every server, and run the leader's tail task once."""
 
         async def test() -> None:
@@ -53,7 +53,7 @@ class Scene:
                 report = TailReport(server.server_id, server.service.held())
                 for handle in (await self.leader.report(report, DEADLINE)).drops:
                     server.service.drop(handle)
-            await self.duty.run_once()
+            await self.task.run_once()
 
         asyncio.run(test())
 
@@ -84,10 +84,10 @@ def scene(tmp_path: Path) -> Iterator[Scene]:
 
 def test_tails_that_missed_the_seal_become_replicas(scene: Scene) -> None:
     content = scene.seal_on_the_head_alone()
-    scene.turn()
+    scene.tick()
     assert len(scene.holders()) >= 2, "nothing had to be copied"
-    scene.turn()
-    scene.turn()
+    scene.tick()
+    scene.tick()
     assert not any(map(scene.has_tail, scene.others)), "they have become replicas, or are not needed"
     assert scene.world.content() == content
 
@@ -96,7 +96,7 @@ def test_lost_chunk_is_recovered_from_a_tail_that_missed_the_seal(scene: Scene) 
     content = scene.seal_on_the_head_alone()
     scene.head.store.delete(scene.handle)
     scene.change(scene.head, is_added=False)
-    scene.turn()
+    scene.tick()
     assert scene.holders() == {server.name for server in scene.others}
     assert scene.world.content() == content
 
@@ -108,7 +108,7 @@ def test_new_leader_without_other_heartbeats_drops_no_tail(scene: Scene) -> None
     scene.leader._view.reset(SYSTEM_CLOCK.monotonic())
     scene.leader._view.register(left_out.server_id, b"", left_out.name, 1, SYSTEM_CLOCK.monotonic())
     scene.head.is_up = second.is_up = False  # permanently
-    scene.turn()
+    scene.tick()
     assert left_out.name in scene.holders()
 
 
@@ -122,16 +122,16 @@ def test_a_tail_that_cannot_become_a_replica_is_kept_until_there_are_enough(
     for server in scene.others:
         monkeypatch.setattr(server.service, "_publish", refuse)
     for _ in range(3):
-        scene.turn()
+        scene.tick()
         assert all(map(scene.has_tail, scene.others)), "it has nearly all that was acknowledged"
     chain = (scene.head, *scene.others)
     scene.change(next(server for server in scene.world.servers.values() if server not in chain), is_added=True)
-    scene.turn()
+    scene.tick()
     assert not any(map(scene.has_tail, scene.others))
 
 
 def test_tail_is_dropped_with_its_file(scene: Scene) -> None:
     scene.seal_on_the_head_alone()
     scene.world.state.apply(TIME_MS, Delete(CallId(SessionId(b"s" * 16), 1, 1), PATH, skip_trash=True))
-    scene.turn()
+    scene.tick()
     assert not any(map(scene.has_tail, scene.others))

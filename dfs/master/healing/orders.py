@@ -20,10 +20,10 @@ RESEND_BEATS = 2  # resend an order after this many heartbeats that do not list 
 UNSEEN_MAX_S = 15.0  # an order not listed in a heartbeat for this long is lost (longer if heartbeats are infrequent)
 BACKOFF_BASE_S = 2.0  # after a chunk's first failure; doubles with each further failure
 BACKOFF_MAX_S = 300.0
-SETBACKS_MAX = 50_000  # maximum number of chunks with a failure history
+FAILURE_HISTORIES_MAX = 50_000  # maximum number of chunks with a failure history
 TARGET_FAULTS = frozenset({"disk_full", "disk_failed", "internal", "chunk_exists"})  # not the source's fault
 TRIMS_WAITING_MAX = 20_000  # per server: unlisted replicas awaiting deletion
-RELIEFS_MAX = 10_000  # completed moves whose source replica has not been trimmed yet
+MOVE_SOURCES_MAX = 10_000  # completed moves whose source replica has not been trimmed yet
 WINDOW_S = 30.0
 UNKNOWN_S = -1.0
 
@@ -41,7 +41,9 @@ class Healing:
         self.repairs = CopyMeter()
         self.moves = CopyMeter()
         self.is_settled = False  # balancing cannot move anything more, although utilization still differs
-        self.reliefs: dict[ChunkHandle, ServerId] = {}  # moved chunk -> the source server, whose replica is trimmed
+        self.move_sources: dict[
+            ChunkHandle, ServerId
+        ] = {}  # moved chunk -> the source server, whose replica is trimmed
 
     def forget_server(self, server_id: ServerId) -> None:
         """Drop the orders of a restarted or removed server. A restarted server has lost them and will report again."""
@@ -56,19 +58,19 @@ class Healing:
 class CopyOrder:
     """An outstanding copy order.
 
-    `seen_s` is when the target last listed the order in a heartbeat, or when the order was created. `is_hastened` means
-    that the order became urgent later; a heartbeat that lists the order does not confirm that the target knows this.
+    `seen_s` is when the target last listed the order in a heartbeat, or when the order was created. `is_escalated`
+    means that the order became urgent later; a heartbeat that lists it does not confirm that the target knows this.
     """
 
     plan: CopyPlan
     is_sent: bool = False
-    is_hastened: bool = False
+    is_escalated: bool = False
     seen_s: float = 0.0
     beats_unseen: int = 0
 
 
 @dataclass(slots=True)
-class Setback:
+class FailureHistory:
     """The failure history and backoff of one chunk. It is cleared when a copy succeeds."""
 
     count: int = 0
@@ -86,7 +88,7 @@ class CopyOrders:
     def __init__(self) -> None:
         self._orders: dict[ServerId, dict[ChunkHandle, CopyOrder]] = {}
         self._by_handle: dict[ChunkHandle, CopyOrder] = {}
-        self._setbacks: dict[ChunkHandle, Setback] = {}
+        self._failure_histories: dict[ChunkHandle, FailureHistory] = {}
 
     def __len__(self) -> int:
         return len(self._by_handle)
@@ -111,13 +113,13 @@ class CopyOrders:
             load.add(order.plan.target, order.plan.sources[0], order.plan.chunk.length)
         return load
 
-    def setback(self, handle: ChunkHandle) -> Setback | None:
-        return self._setbacks.get(handle)
+    def failure_history(self, handle: ChunkHandle) -> FailureHistory | None:
+        return self._failure_histories.get(handle)
 
-    def is_barred(self, handle: ChunkHandle, now_s: float) -> bool:
+    def is_backing_off(self, handle: ChunkHandle, now_s: float) -> bool:
         """Return whether the chunk is in backoff after a recent failure."""
-        setback = self._setbacks.get(handle)
-        return setback is not None and now_s < setback.until_s
+        failure_history = self._failure_histories.get(handle)
+        return failure_history is not None and now_s < failure_history.until_s
 
     def add(self, plan: CopyPlan, now_s: float) -> None:
         order = CopyOrder(plan, seen_s=now_s)
@@ -129,13 +131,13 @@ class CopyOrders:
         due = [
             order
             for order in self.of(server_id)
-            if order.is_hastened or not order.is_sent or order.beats_unseen >= RESEND_BEATS
+            if order.is_escalated or not order.is_sent or order.beats_unseen >= RESEND_BEATS
         ]
         for order in due:
             order.is_sent, order.beats_unseen = True, 0
         return sorted(due, key=lambda order: not order.plan.is_urgent)
 
-    def mention(self, server_id: ServerId, copying: Collection[ChunkHandle], now_s: float) -> None:
+    def acknowledge(self, server_id: ServerId, copying: Collection[ChunkHandle], now_s: float) -> None:
         known = frozenset(copying)
         for order in self.of(server_id):
             if order.plan.handle in known:
@@ -147,7 +149,7 @@ class CopyOrders:
         """Complete and return the orders for the replicas that a server has added."""
         done = [order for handle in handles if (order := self._pop(server_id, handle)) is not None]
         for order in done:
-            self._setbacks.pop(order.plan.handle, None)
+            self._failure_histories.pop(order.plan.handle, None)
         return done
 
     def fail(self, server_id: ServerId, failures: Iterable[CopyFailure], now_s: float) -> list[CopyOrder]:
@@ -158,17 +160,17 @@ class CopyOrders:
             if order is None or failure.code == COPY_GAVE_WAY:
                 continue
             failed.append(order)
-            setback = self._note(failure.handle, now_s)
+            failure_history = self._record_failure(failure.handle, now_s)
             if failure.code in TARGET_FAULTS:
-                setback.targets.add(server_id)
+                failure_history.targets.add(server_id)
             else:
-                setback.sources.add(order.plan.sources[0])
+                failure_history.sources.add(order.plan.sources[0])
         return failed
 
-    def hasten(self, order: CopyOrder) -> None:
+    def escalate(self, order: CopyOrder) -> None:
         """Mark an order as urgent. It is resent in every reply until it ends, because replies can be lost."""
         order.plan = replace(order.plan, is_urgent=True)
-        order.is_hastened = True
+        order.is_escalated = True
 
     def drop_target(self, server_id: ServerId) -> int:
         """Drop the orders of a server that died or restarted; return how many there were."""
@@ -187,7 +189,7 @@ class CopyOrders:
             return False
         if self._pop(order.plan.target, order.plan.handle) is None:
             return False
-        self._note(order.plan.handle, now_s).targets.add(order.plan.target)
+        self._record_failure(order.plan.handle, now_s).targets.add(order.plan.target)
         return True
 
     def _pop(self, server_id: ServerId, handle: ChunkHandle) -> CopyOrder | None:
@@ -199,14 +201,14 @@ class CopyOrders:
                 del self._orders[server_id]
         return order
 
-    def _note(self, handle: ChunkHandle, now_s: float) -> Setback:
-        setback = self._setbacks.pop(handle, None) or Setback()
-        self._setbacks[handle] = setback  # reinsert to keep the dict ordered by last failure
-        setback.count += 1
-        setback.until_s = now_s + min(BACKOFF_MAX_S, BACKOFF_BASE_S * 2 ** min(setback.count - 1, 16))
-        while len(self._setbacks) > SETBACKS_MAX:
-            del self._setbacks[next(iter(self._setbacks))]
-        return setback
+    def _record_failure(self, handle: ChunkHandle, now_s: float) -> FailureHistory:
+        failure_history = self._failure_histories.pop(handle, None) or FailureHistory()
+        self._failure_histories[handle] = failure_history  # reinsert to keep the dict ordered by last failure
+        failure_history.count += 1
+        failure_history.until_s = now_s + min(BACKOFF_MAX_S, BACKOFF_BASE_S * 2 ** min(failure_history.count - 1, 16))
+        while len(self._failure_histories) > FAILURE_HISTORIES_MAX:
+            del self._failure_histories[next(iter(self._failure_histories))]
+        return failure_history
 
     def check_invariants(self) -> None:
         """Assert that the two indexes of the orders agree. Used by tests."""
@@ -275,7 +277,7 @@ class CopyMeter:
         self.count = self.size = self.failed_count = 0
         self._window: deque[list[float]] = deque()  # [second, bytes]
 
-    def note(self, size: int, now_s: float) -> None:
+    def record(self, size: int, now_s: float) -> None:
         """Count a chunk that was copied."""
         self.count += 1
         self.size += size

@@ -11,10 +11,10 @@ import pytest
 from dfs.feature_level import LEVEL
 from dfs.ids import new_session_id
 from dfs.master.chunk_locator import KEEP_WITHIN_S
-from dfs.master.duties import Duty, all_duties
 from dfs.master.state import sessions
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.writers import WritersDuty
+from dfs.master.tasks import BackgroundTask, all_tasks
+from dfs.master.writers import WritersTask
 from dfs.net.messages import Allocate, AllocateReply, Delete, MakeDirectory
 from dfs.net.parts import CallId
 from tests.support.in_process.masters import MasterTrio, PretendServer
@@ -33,7 +33,7 @@ class Scene:
     def __init__(self, **settings: Any) -> None:
         self.trio = MasterTrio(**settings)
         self.server = PretendServer(self.trio, 1)
-        self.duties: list[Duty] = []
+        self.background_tasks: list[BackgroundTask] = []
 
     async def start(self) -> Scene:
         trio = await self.trio.start()
@@ -47,21 +47,21 @@ class Scene:
         service = trio.leader
         parts = {"state": service.state, "view": service.view, "reports": service.reports}
         clock = service.leadership.clock
-        self.duties = all_duties(config=trio.config, leadership=service.leadership, clock=clock, **parts)
-        self.duties.append(WritersDuty(service.writers, service.state, service.reports, service.leadership))
-        await self.turn()
+        self.background_tasks = all_tasks(config=trio.config, leadership=service.leadership, clock=clock, **parts)
+        self.background_tasks.append(WritersTask(service.writers, service.state, service.reports, service.leadership))
+        await self.tick()
         return self
 
-    async def turn(self) -> None:
+    async def tick(self) -> None:
         self.trio.clock.advance(STEP_S)
         await self.server.work()
-        for duty in self.duties:
-            await duty.run_once()
+        for task in self.background_tasks:
+            await task.run_once()
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> None:
         """Advance time, with heartbeats and background tasks, until `condition()` is true."""
         for _ in range(int(seconds / STEP_S)):
-            await self.turn()
+            await self.tick()
             if condition():
                 return
         pytest.fail(f"condition not met after {seconds} s")
@@ -97,7 +97,7 @@ def test_sessions_expire_after_the_clock_was_ahead(
         scene = await Scene().start()
         for number in range(2 * sessions.SESSIONS_MAX):
             for _ in range(round(2 * sessions.IDLE_KEPT_MS / 1000 / STEP_S)):
-                await scene.turn()
+                await scene.tick()
             await scene.trio.ask(MakeDirectory(CallId(new_session_id(), 1, 1), f"/{number}"))
             assert scene.trio.leader.state.session_count <= sessions.SESSIONS_MAX
 

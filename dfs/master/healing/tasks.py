@@ -17,11 +17,11 @@ from dfs.errors import Conflict
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.healing.balance import MoveBudget, plan_balance
-from dfs.master.healing.copies import RELIEFS_MAX, UNSEEN_MAX_S, Setback
 from dfs.master.healing.monitor import ReplicationMonitor
+from dfs.master.healing.orders import MOVE_SOURCES_MAX, UNSEEN_MAX_S, FailureHistory
 from dfs.master.healing.repair import CopyCandidate, CopyPlan, plan_repairs
 from dfs.master.healing.servers import Availability, ClusterView, Liveness, ServerSet
-from dfs.master.healing.survey import Bucket, Judgement, Survey, Work, judge, victim_of
+from dfs.master.healing.survey import Assessment, Bucket, Survey, Work, assess, victim_of
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports, batches
@@ -34,18 +34,18 @@ PLANNED_MAX = 2_000  # chunks examined per task run
 STUCK_MAX = 200  # move on to the next bucket after this many consecutive chunks find no target
 REFILLED_MAX = 300  # chunks examined during the heartbeat of a server that is running out of copy orders
 SWEPT_PER_SLICE = 200  # orders or unlisted replicas checked between two yields to the event loop: about 3 ms
-TRIMS_PER_TURN = 500  # surplus replicas unlisted per run
+TRIMS_PER_RUN = 500  # surplus replicas unlisted per run
 UNSEEN_BEATS_MAX = 5  # heartbeats before an order counts as lost; normally the next heartbeat lists it
-IDLE_TURNS_MAX = 5  # balancing runs without a possible move, after which the cluster counts as settled
+IDLE_RUNS_MAX = 5  # balancing runs without a possible move, after which the cluster counts as settled
 TRIM_WAIT_BEATS = 5  # minimum heartbeat intervals that an unlisted replica is kept, regardless of garbage_grace
 REMOVAL_ROUNDS_MAX = 3  # commits in flight may list the server again
 
-NO_SETBACK = Setback()
+NO_FAILURES = FailureHistory()
 
 log = get_logger(__name__)
 
 
-class Ordering:
+class CopyScheduler:
     """Turns the backlog of chunks into copy orders, within the servers' capacity."""
 
     def __init__(self, state: MasterState, monitor: ReplicationMonitor, rng: random.Random) -> None:
@@ -78,7 +78,7 @@ class Ordering:
                     postponed += [candidate.handle for candidate in waiting]
                     stuck_from = len(postponed) if plans else stuck_from
                     await asyncio.sleep(0)
-                self._monitor.give_back(bucket, postponed)
+                self._monitor.requeue(bucket, postponed)
         return count
 
     def _candidates(
@@ -93,51 +93,51 @@ class Ordering:
             is_too_much = bucket.work is Work.MOVE and not (
                 budget is not None and budget.take(bucket.source, bucket.target, chunk.length)
             )
-            if is_too_much or copies.is_barred(handle, self._clock.monotonic()):
+            if is_too_much or copies.is_backing_off(handle, self._clock.monotonic()):
                 postponed.append(handle)
                 continue
-            setback = copies.setback(handle) or NO_SETBACK
+            failure_history = copies.failure_history(handle) or NO_FAILURES
             yield CopyCandidate(
                 handle,
                 chunk,
                 bucket.work,
                 bucket.source or None,
                 bucket.target or None,
-                setback.targets | self._healing.trims.servers_of(handle),  # relist rather than copy there
-                setback.sources,
+                failure_history.targets | self._healing.trims.servers_of(handle),  # relist rather than copy there
+                failure_history.sources,
             )
 
 
-class RepairDuty:
+class RepairTask:
     """Re-replicates under-replicated chunks, starting with those most at risk."""
 
     name = "repair"
 
-    def __init__(self, state: MasterState, monitor: ReplicationMonitor, ordering: Ordering) -> None:
+    def __init__(self, state: MasterState, monitor: ReplicationMonitor, scheduler: CopyScheduler) -> None:
         self.interval_s = monitor.config.heartbeat_interval_s
-        self._state, self._monitor, self._ordering = state, monitor, ordering
+        self._state, self._monitor, self._scheduler = state, monitor, scheduler
         self._healing, self._clock = monitor.healing, monitor.clock
         self._unseen_max_s = max(UNSEEN_MAX_S, UNSEEN_BEATS_MAX * self.interval_s)
         self._was_waiting = False
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._healing.plan_more = self.refill
 
     async def refill(self) -> None:
         """Plan more copies for servers that are running out of orders; rescan immediately if no orders remain."""
-        if self._turn.locked():
+        if self._lock.locked():
             return
         if self._monitor.waiting(Work.COPY):
-            if not self._ordering.lock.locked():
-                await self._ordering.order(Work.COPY, seen_max=REFILLED_MAX)
+            if not self._scheduler.lock.locked():
+                await self._scheduler.order(Work.COPY, seen_max=REFILLED_MAX)
         elif self._was_waiting and not len(self._healing.copies):
             await self.run_once()
 
     async def run_once(self) -> None:
-        async with self._turn:
+        async with self._lock:
             await self._sweep()
-            survey = await self._monitor.look([order.plan.handle for order in self._healing.copies])
-            await self._ordering.order(Work.COPY)
-            self._tell(survey)
+            survey = await self._monitor.refresh([order.plan.handle for order in self._healing.copies])
+            await self._scheduler.order(Work.COPY)
+            self._log_transition(survey)
 
     async def _sweep(self) -> None:
         """Drop orders that are lost, obsolete or for an unavailable target, and escalate those that became urgent."""
@@ -154,12 +154,12 @@ class RepairDuty:
             elif copies.drop_if_lost(order, self._clock.monotonic(), self._unseen_max_s):
                 self._healing.meter(order).failed_count += 1
                 log.warning("copy_lost", handle=plan.handle, server=server_set[plan.target].name)
-            elif not plan.is_urgent and judge(chunk.servers, chunk.goal, server_set).is_urgent:
-                copies.hasten(order)
+            elif not plan.is_urgent and assess(chunk.servers, chunk.goal, server_set).is_urgent:
+                copies.escalate(order)
             if number % SWEPT_PER_SLICE == 0:
                 await asyncio.sleep(0)
 
-    def _tell(self, survey: Survey) -> None:
+    def _log_transition(self, survey: Survey) -> None:
         """Log when repair starts and ends, rather than on every run."""
         is_waiting = sum(survey.waiting) > 0
         if is_waiting != self._was_waiting:
@@ -169,7 +169,7 @@ class RepairDuty:
         self._was_waiting = is_waiting
 
 
-class SurplusDuty:
+class SurplusTask:
     """Unlists replicas above the replication goal, and deletes them once no client can still be reading them."""
 
     name = "surplus"
@@ -193,15 +193,15 @@ class SurplusDuty:
         server_set = self._monitor.server_set()
         fills = {item.server_id: item.fill for item in self._monitor.fills(server_set)}
         for bucket in self._monitor.waiting(Work.TRIM):
-            for handle in self._monitor.take(bucket, TRIMS_PER_TURN):
+            for handle in self._monitor.take(bucket, TRIMS_PER_RUN):
                 chunk = self._state.chunk(handle)
                 if chunk is None or handle in self._healing.copies:
                     continue
-                relieved = self._healing.reliefs.get(handle)
-                victim = victim_of(judge(chunk.servers, chunk.goal, server_set), fills, relieved)
+                move_source = self._healing.move_sources.get(handle)
+                victim = victim_of(assess(chunk.servers, chunk.goal, server_set), fills, move_source)
                 if victim is not None and len(chosen[victim.server_id]) < self._healing.trims.room(victim.server_id):
                     chosen[victim.server_id].append(handle)
-                    self._healing.reliefs.pop(handle, None)
+                    self._healing.move_sources.pop(handle, None)
         for server_id, handles in chosen.items():
             if not handles:
                 continue
@@ -219,7 +219,7 @@ class SurplusDuty:
         if not len(trims):
             return
         await self._leadership.barrier(Deadline.after(self._wait_s))  # a deposed leader must not order deletions
-        books, server_set = self._reports.books(), self._monitor.server_set()
+        delete_queues, server_set = self._reports.delete_queues(), self._monitor.server_set()
         needed: dict[ServerId, list[c.ReplicaChange]] = defaultdict(list)
         survey = self._monitor.survey
         is_short = survey is not None and sum(survey.waiting) + survey.deferred_count > 0
@@ -227,19 +227,19 @@ class SurplusDuty:
         for number, (server_id, handle, due_s) in enumerate(looked_at, 1):
             if number % SWEPT_PER_SLICE == 0:
                 await asyncio.sleep(0)
-            server, book = server_set.get(server_id), books.get(server_id)
+            server, queue = server_set.get(server_id), delete_queues.get(server_id)
             if server is None or not server.availability.is_live:
                 continue  # checked when the server returns
-            if book is not None and not (is_short or book.room or handle in book):
+            if queue is not None and not (is_short or queue.room or handle in queue):
                 continue  # the server's delete queue is full, so this one can wait
             chunk = self._state.chunk(handle)
             if chunk is None or server_id in chunk.servers:
                 trims.drop(server_id, handle)
             elif self._reports.is_spare(server_id, handle):
-                if due_s <= now_s and book is not None:
-                    book.add(ReplicaReport(handle, chunk.length, chunk.crc), now_s)
-            elif book is not None and book.was_sent(handle) and server.availability is Availability.PRESENT:
-                self._keep(server_id, handle, chunk, judge(chunk.servers, chunk.goal, server_set))
+                if due_s <= now_s and queue is not None:
+                    queue.add(ReplicaReport(handle, chunk.length, chunk.crc), now_s)
+            elif queue is not None and queue.was_sent(handle) and server.availability is Availability.PRESENT:
+                self._keep(server_id, handle, chunk, assess(chunk.servers, chunk.goal, server_set))
             elif self._reports.is_confirmed(server_id):
                 needed[server_id].append(c.ReplicaChange(handle, True, chunk.length, chunk.crc))
         for server_id, changes in needed.items():
@@ -249,33 +249,33 @@ class SurplusDuty:
                 await self._reports.correct(server_id, batch)
             log.info("surplus_listed_again", server_id=server_id, count=len(changes))
 
-    def _keep(self, server_id: ServerId, handle: ChunkHandle, chunk: ChunkView, judgement: Judgement) -> None:
+    def _keep(self, server_id: ServerId, handle: ChunkHandle, chunk: ChunkView, assessment: Assessment) -> None:
         """Cancel a sent delete order with a copy order, which makes the server keep the replica or fetch it again."""
-        if len(judgement.kept) < chunk.goal and handle not in self._healing.copies:
-            sources = tuple(member.server_id for member in judgement.live) or (server_id,)
+        if len(assessment.kept) < chunk.goal and handle not in self._healing.copies:
+            sources = tuple(member.server_id for member in assessment.live) or (server_id,)
             plan = CopyPlan(handle, chunk, Work.COPY, server_id, sources, is_urgent=True)
             self._healing.copies.add(plan, self._clock.monotonic())
 
 
-class BalanceDuty:
+class BalanceTask:
     """Moves chunks from full to empty servers and spreads them across racks, while no repair is pending."""
 
     name = "balance"
 
     def __init__(
-        self, state: MasterState, monitor: ReplicationMonitor, leadership: Leadership, ordering: Ordering
+        self, state: MasterState, monitor: ReplicationMonitor, leadership: Leadership, scheduler: CopyScheduler
     ) -> None:
         self.interval_s = max(1.0, monitor.config.heartbeat_interval_s)
         self._state, self._monitor, self._healing = state, monitor, monitor.healing
-        self._leadership, self._ordering = leadership, ordering
-        self._idle_turns = 0
+        self._leadership, self._scheduler = leadership, scheduler
+        self._idle_runs = 0
 
     async def run_once(self) -> None:
         survey = self._monitor.survey
         server_set = self._monitor.server_set()
         if survey is None or not server_set.is_complete:
             return
-        self._forget_reliefs(server_set)
+        self._prune_move_sources(server_set)
         threshold = self._monitor.threshold()
         fills = self._monitor.fills(server_set)
         flows = [] if threshold is None else plan_balance(fills, threshold)
@@ -283,11 +283,11 @@ class BalanceDuty:
         for flow in flows:
             flows_by_source[flow.source].append(flow.target)
         self._monitor.flows = flows_by_source
-        if not survey.is_repairing and len(self._healing.reliefs) < RELIEFS_MAX // 2:
+        if not survey.is_repairing and len(self._healing.move_sources) < MOVE_SOURCES_MAX // 2:
             works = (Work.SPREAD, Work.MOVE) if flows else (Work.SPREAD,)
-            count = await self._ordering.order(*works, budget=MoveBudget(fills, flows))
-            self._idle_turns = 0 if count or not flows or self._is_moving() else self._idle_turns + 1
-        self._healing.is_settled = bool(flows) and self._idle_turns >= IDLE_TURNS_MAX
+            count = await self._scheduler.order(*works, budget=MoveBudget(fills, flows))
+            self._idle_runs = 0 if count or not flows or self._is_moving() else self._idle_runs + 1
+        self._healing.is_settled = bool(flows) and self._idle_runs >= IDLE_RUNS_MAX
         await self._end(bool(flows))
 
     async def _end(self, has_flows: bool) -> None:
@@ -298,18 +298,18 @@ class BalanceDuty:
             log.info("balance_done", is_even=not has_flows)
 
     def _is_moving(self) -> bool:
-        return bool(self._healing.reliefs) or any(order.plan.work is Work.MOVE for order in self._healing.copies)
+        return bool(self._healing.move_sources) or any(order.plan.work is Work.MOVE for order in self._healing.copies)
 
-    def _forget_reliefs(self, server_set: ServerSet) -> None:
+    def _prune_move_sources(self, server_set: ServerSet) -> None:
         """Drop the records of moved chunks that no longer have a surplus replica on the source."""
-        for handle, server_id in list(self._healing.reliefs.items()):
+        for handle, server_id in list(self._healing.move_sources.items()):
             chunk = self._state.chunk(handle)
-            is_open = chunk and server_id in chunk.servers and judge(chunk.servers, chunk.goal, server_set).surplus
+            is_open = chunk and server_id in chunk.servers and assess(chunk.servers, chunk.goal, server_set).surplus
             if not is_open:
-                del self._healing.reliefs[handle]
+                del self._healing.move_sources[handle]
 
 
-class ReplacedDuty:
+class ReplacedServersTask:
     """Removes dead servers whose address now belongs to a different server ID, once no chunk depends on them."""
 
     name = "replaced"
@@ -338,13 +338,13 @@ class ReplacedDuty:
 
 
 class Removal:
-    """Removes chunk servers from the replicated state, for administrators and for `ReplacedDuty`."""
+    """Removes chunk servers from the replicated state, for administrators and for `ReplacedServersTask`."""
 
     def __init__(self, state: MasterState, leadership: Leadership, is_dead: Callable[[RegisteredServer], bool]) -> None:
         self._state, self._leadership, self._is_dead = state, leadership, is_dead
-        self._turn = asyncio.Lock()  # concurrent removals would each count on the other server's replicas
+        self._lock = asyncio.Lock()  # concurrent removals would each count on the other server's replicas
 
-    def only_there(self, server_id: ServerId) -> int:
+    def sole_replica_count(self, server_id: ServerId) -> int:
         """Count the chunks that have their only registered replica on this server."""
         return sum(row.count for row in self._state.chunks.sets_on(server_id) if len(row.servers) == 1)
 
@@ -353,8 +353,8 @@ class Removal:
 
         Raise `Conflict` if it holds the only replica of a chunk, unless `is_forced`, or if it returns during removal.
         """
-        async with self._turn:
-            lost = self.only_there(server_id)
+        async with self._lock:
+            lost = self.sole_replica_count(server_id)
             if lost and not is_forced:
                 raise Conflict(
                     f"{lost} chunks have their only registered replica on it; restart it, or wait for repair. To "

@@ -11,17 +11,17 @@ import pytest
 
 from dfs.errors import NoQuorum
 from dfs.feature_level import LEVEL
-from dfs.master.duties import (
-    LivenessDuty,
-    LocksDuty,
-    OptionsDuty,
-    ReportsDuty,
-    SessionsDuty,
-    TrashDuty,
-    all_duties,
-    run_duty,
-)
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.tasks import (
+    LivenessTask,
+    LocksTask,
+    OptionsTask,
+    ReportsTask,
+    SessionsTask,
+    TrashTask,
+    all_tasks,
+    run_periodically,
+)
 from dfs.net.messages import Delete, LockFile, MakeDirectory, Touch
 from dfs.net.parts import LOCK_END, FileLock
 from tests.support.in_process.masters import MasterTrio, PretendServer
@@ -32,7 +32,7 @@ def run(test: Coroutine[Any, Any, None]) -> None:
 
 
 def events(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [record.getMessage() for record in caplog.records if record.name == "dfs.master.duties"]
+    return [record.getMessage() for record in caplog.records if record.name == "dfs.master.tasks"]
 
 
 async def started(servers: int = 3, **settings: Any) -> tuple[MasterTrio, list[PretendServer]]:
@@ -43,8 +43,8 @@ async def started(servers: int = 3, **settings: Any) -> tuple[MasterTrio, list[P
     return trio, found
 
 
-def liveness(trio: MasterTrio) -> LivenessDuty:
-    return LivenessDuty(trio.config, trio.leader.state, trio.leader.view, trio.clock)
+def liveness(trio: MasterTrio) -> LivenessTask:
+    return LivenessTask(trio.config, trio.leader.state, trio.leader.view, trio.clock)
 
 
 def test_server_outage_and_return_are_logged_with_their_impact(caplog: pytest.LogCaptureFixture) -> None:
@@ -53,19 +53,19 @@ def test_server_outage_and_return_are_logged_with_their_impact(caplog: pytest.Lo
     async def test() -> None:
         trio, servers = await started(3)
         await trio.store("/f")
-        duty = liveness(trio)
-        await duty.run_once()
+        task = liveness(trio)
+        await task.run_once()
         for _ in range(12):
             trio.clock.advance(1)
             for server in servers[1:]:
                 await server.beat()
-            await duty.run_once()
+            await task.run_once()
         dead = next(record for record in caplog.records if record.getMessage() == "server_dead")
         facts = dead.__dict__["dfs_fields"]
         assert facts["server"] == "c1"
         assert (facts["under_replicated"], facts["missing"]) == (1, 0)
         await servers[0].beat()
-        await duty.run_once()
+        await task.run_once()
 
     run(test())
     assert events(caplog) == ["server_late", "server_dead", "server_back"]
@@ -76,10 +76,10 @@ def test_paused_master_does_not_declare_servers_dead(caplog: pytest.LogCaptureFi
 
     async def test() -> None:
         trio, _ = await started(3)
-        duty = liveness(trio)
-        await duty.run_once()
+        task = liveness(trio)
+        await task.run_once()
         trio.clock.advance(60)
-        await duty.run_once()
+        await task.run_once()
 
     run(test())
     assert events(caplog) == ["master_stood_still"]
@@ -91,12 +91,12 @@ def test_time_as_follower_is_not_a_pause(caplog: pytest.LogCaptureFixture) -> No
     async def test() -> None:
         trio, servers = await started(1)
         service = trio.services["m2"]
-        duty = LivenessDuty(trio.config, service.state, service.view, trio.clock)
+        task = LivenessTask(trio.config, service.state, service.view, trio.clock)
         trio.clock.advance(1000)
         trio.group.elect("m2")
         await servers[0].join()
         trio.clock.advance(1)
-        await duty.run_once()
+        await task.run_once()
 
     run(test())
     assert events(caplog) == []
@@ -105,9 +105,9 @@ def test_time_as_follower_is_not_a_pause(caplog: pytest.LogCaptureFixture) -> No
 def test_the_options_follow_the_configuration_of_the_leader() -> None:
     async def test() -> None:
         trio = await MasterTrio(trash_keep_s=60.0, replication=2).start()
-        duty = OptionsDuty(trio.config, trio.leader.state, trio.leader.leadership)
-        await duty.run_once()
-        await duty.run_once()
+        task = OptionsTask(trio.config, trio.leader.state, trio.leader.leadership)
+        await task.run_once()
+        await task.run_once()
         assert len(trio.group.entries) == 1, "proposed once"
         state = trio.services["m3"].state
         assert (state.trash_keep_ms, state.replication) == (60_000, 2)
@@ -120,13 +120,13 @@ def test_trash_is_released_when_it_expires() -> None:
         trio, _ = await started(3)
         await trio.store("/f")
         await trio.ask(Delete(trio.call(), "/f"))
-        duty = TrashDuty(trio.leader.state, trio.leader.leadership, trio.clock)
+        task = TrashTask(trio.leader.state, trio.leader.leadership, trio.clock)
         entries = len(trio.group.entries)
         trio.clock.advance(3 * 86400 - 1)
-        await duty.run_once()
+        await task.run_once()
         assert len(trio.group.entries) == entries, "nothing is proposed before"
         trio.clock.advance(2)
-        await duty.run_once()
+        await task.run_once()
         space = trio.leader.state.space(None)
         assert (space.trash_count, space.chunk_count, space.garbage_count) == (0, 0, 1)
         trio.check_invariants()
@@ -142,7 +142,7 @@ def test_large_released_tree_is_freed_without_other_commands() -> None:
             for name in range(10):
                 await trio.ask(Touch(trio.call(), f"/d/{number}/{name}"))
         await trio.ask(Delete(trio.call(), "/d", recursive=True, skip_trash=True))
-        await TrashDuty(trio.leader.state, trio.leader.leadership, trio.clock).run_once()
+        await TrashTask(trio.leader.state, trio.leader.leadership, trio.clock).run_once()
         assert trio.leader.state.next_trash_expiry_ms() is None
         trio.check_invariants()
 
@@ -153,13 +153,13 @@ def test_idle_sessions_are_dropped() -> None:
     async def test() -> None:
         trio = await MasterTrio(session_expiry_s=100.0).start()
         await trio.ask(MakeDirectory(trio.call(), "/a"))
-        duty = SessionsDuty(trio.config, trio.leader.state, trio.leader.leadership)
-        await duty.run_once()
+        task = SessionsTask(trio.config, trio.leader.state, trio.leader.leadership)
+        await task.run_once()
         assert len(trio.group.entries) == 1
         trio.clock.advance(101)
         other = await MasterTrio().start()
         await trio.ask(MakeDirectory(other.call(), "/b"))  # another session moves the state clock
-        await duty.run_once()
+        await task.run_once()
         assert len(trio.group.entries) == 3
         assert not trio.leader.state.has_idle_sessions(100_000)
 
@@ -171,15 +171,15 @@ def test_locks_expire_only_by_time_in_which_the_masters_were_serving() -> None:
         trio = await MasterTrio().start()
         await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
         await trio.ask(LockFile(trio.call(), b"h" * 16, FileLock(1, 1, True, True, 0, LOCK_END), True))
-        duty, state = LocksDuty(trio.leader.state, trio.leader.leadership), trio.leader.state
+        task, state = LocksTask(trio.leader.state, trio.leader.leadership), trio.leader.state
         trio.clock.step_wall(-1e6)
-        await duty.run_once()
+        await task.run_once()
         trio.clock.advance(86_400)
-        await duty.run_once()
+        await task.run_once()
         assert state.lock_holder_count == 1, "clients could not renew locks while the masters were paused"
         for _ in range(5):
             trio.clock.advance(10)
-            await duty.run_once()
+            await task.run_once()
         assert state.lock_holder_count == 0
 
     run(test())
@@ -188,16 +188,16 @@ def test_locks_expire_only_by_time_in_which_the_masters_were_serving() -> None:
 def test_all_completed_reports_are_compared_in_one_run() -> None:
     async def test() -> None:
         trio, _ = await started(3)
-        await ReportsDuty(trio.leader.reports).run_once()
+        await ReportsTask(trio.leader.reports).run_once()
         assert not await trio.leader.reports.compare_next()
 
     run(test())
 
 
-class _Turns:
+class _FlakyTask:
     """A task that raises an expected and then an unexpected error before it succeeds."""
 
-    name = "turns"
+    name = "flaky"
     interval_s = 0.0
 
     def __init__(self) -> None:
@@ -218,11 +218,11 @@ def test_failed_run_does_not_terminate_a_task(caplog: pytest.LogCaptureFixture) 
 
     async def test() -> None:
         trio = await MasterTrio().start()
-        duty = _Turns()
-        task = asyncio.create_task(run_duty(duty, trio.leader.leadership))
-        await asyncio.wait_for(duty.done.wait(), 10)
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        task = _FlakyTask()
+        runner = asyncio.create_task(run_periodically(task, trio.leader.leadership))
+        await asyncio.wait_for(task.done.wait(), 10)
+        runner.cancel()
+        await asyncio.gather(runner, return_exceptions=True)
 
     run(test())
     assert events(caplog) == ["duty_interrupted", "duty_crashed"]
@@ -231,15 +231,15 @@ def test_failed_run_does_not_terminate_a_task(caplog: pytest.LogCaptureFixture) 
 def test_follower_does_not_run_tasks() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
-        duty = _Turns()
-        task = asyncio.create_task(run_duty(duty, trio.services["m2"].leadership))
+        task = _FlakyTask()
+        runner = asyncio.create_task(run_periodically(task, trio.services["m2"].leadership))
         for _ in range(20):
             await asyncio.sleep(0)
-        assert duty.taken == 0
+        assert task.taken == 0
         trio.group.elect("m2")
-        await asyncio.wait_for(duty.done.wait(), 10)
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await asyncio.wait_for(task.done.wait(), 10)
+        runner.cancel()
+        await asyncio.gather(runner, return_exceptions=True)
 
     run(test())
 
@@ -248,7 +248,7 @@ def test_every_task_has_a_name_and_an_interval() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         service = trio.leader
-        duties = all_duties(
+        background_tasks = all_tasks(
             config=trio.config,
             state=service.state,
             view=service.view,
@@ -256,9 +256,9 @@ def test_every_task_has_a_name_and_an_interval() -> None:
             leadership=service.leadership,
             clock=trio.clock,
         )
-        assert len({duty.name for duty in duties}) == len(duties) == 7
-        for duty in duties:
-            assert duty.interval_s > 0
-            await duty.run_once()
+        assert len({task.name for task in background_tasks}) == len(background_tasks) == 7
+        for task in background_tasks:
+            assert task.interval_s > 0
+            await task.run_once()
 
     run(test())
