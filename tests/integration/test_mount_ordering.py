@@ -208,6 +208,30 @@ def test_a_delayed_truncation_removes_only_what_was_there_before(
         daemon.end()
 
 
+@pytest.mark.parametrize("remote", ["append", "rewrite", "write"])
+def test_a_delayed_truncation_is_applied_once_wherever_the_daemon_dies(
+    cluster: MemoryCluster, other: DfsClient, monkeypatch: pytest.MonkeyPatch, remote: str
+) -> None:
+    change, _, expected = REMOTE[remote]
+    for step in itertools.count(1):
+        name = next(NAMES)
+        other.put(OLD, f"/{name}")
+        daemon = Server(cluster)
+        (handle,) = struct.unpack_from("=Q", daemon.ask(k.Open(os.O_WRONLY | os.O_TRUNC), daemon.node(name)))
+        daemon.write(handle, b"A")
+        change(other, f"/{name}")
+        has_died = daemon.dies(monkeypatch, step, k.Fsync(handle))
+        daemon = daemon.successor()
+        try:
+            daemon.ask(k.Fsync(handle))
+        finally:
+            daemon.end()
+        assert other.read_file(f"/{name}")[1] == expected, f"killed at step {step}"
+        if not has_died:
+            break
+    assert step > 2
+
+
 def test_a_truncation_alone_is_committed_by_the_timer(here: Machine, name: str) -> None:
     node = here.put(name, OLD)
     here.open(node, os.O_WRONLY | os.O_TRUNC)
