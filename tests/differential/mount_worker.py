@@ -1,0 +1,455 @@
+"""A process that makes file system calls on request, for the differential test of the mount.
+
+It runs as a script and imports only the standard library. Requests `(name, arguments)` and results are pickled on the
+standard streams. The script forks one child per session, so that a session can change its user permanently and can exit
+with descriptors open. Descriptors have names such as "fd0"; a target is a path, a descriptor or "fd0/name".
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import fcntl
+import hashlib
+import mmap
+import os
+import pickle
+import random
+import stat
+import struct
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+EXPLICIT_BEFORE_NS = 1_500_000_000 * 10**9  # generated times are earlier; later ones come from the clock
+FLOCK = struct.Struct("hhqqi4x")
+ACL_NAMES = {"access": "system.posix_acl_access", "default": "system.posix_acl_default"}
+ACL_TAGS = {"u": (0x01, 0x02), "g": (0x04, 0x08), "m": (0x10, 0x10), "o": (0x20, 0x20)}  # without and with an ID
+CONSTANTS = {
+    **vars(os),
+    **vars(fcntl),
+    "0": 0,
+    "KEEP_SIZE": 1,
+    "PUNCH_HOLE": 2,
+    "ZERO_RANGE": 16,
+    "RENAME_NOREPLACE": 1,
+    "RENAME_EXCHANGE": 2,
+}
+AT_FDCWD = -100
+
+libc = ctypes.CDLL(None, use_errno=True)
+descriptors: dict[str, int] = {}
+calls: dict[str, Callable[..., object]] = {}
+
+
+def call(function: Callable[..., object]) -> Callable[..., object]:
+    calls[function.__name__.rstrip("_")] = function
+    return function
+
+
+def bits(names: str) -> int:
+    return sum(CONSTANTS[name] for name in names.split("|"))
+
+
+def fd(name: str) -> int:
+    if name not in descriptors:
+        raise OSError(errno.EBADF, name)
+    return descriptors[name]
+
+
+def at(target: str) -> tuple[str, int | None]:
+    """Split a target into a path and the directory descriptor that it is relative to."""
+    first, _, rest = target.partition("/")
+    return (rest, fd(first)) if first.startswith("fd") else (target, None)
+
+
+def on(function: Callable[..., Any], target: str, *arguments: object, **named: object) -> Any:
+    """Call a function that accepts a path, a path with `dir_fd`, or a descriptor."""
+    path, directory = at(target)
+    if directory is None:
+        return function(path, *arguments, **named)
+    return function(path, *arguments, dir_fd=directory, **named) if path else function(directory, *arguments, **named)
+
+
+def checked(result: int) -> None:
+    if result:
+        raise OSError(ctypes.get_errno(), "libc")
+
+
+def data(size: int, seed: int) -> bytes:
+    """Return reproducible bytes. The period is prime, so a block at a wrong offset is detected."""
+    return (random.Random(seed).randbytes(min(size, 4099)) * (size // 4099 + 1))[:size]
+
+
+def digest(content: bytes) -> str:
+    if len(content) <= 24:
+        return repr(content)
+    return f"{len(content)} bytes, {content.count(0)} zeros, hash {hashlib.sha256(content).hexdigest()[:10]}"
+
+
+def attributes(status: os.stat_result) -> dict[str, object]:
+    found: dict[str, object] = {
+        "mode": stat.filemode(status.st_mode),
+        "owner": f"{status.st_uid}:{status.st_gid}",
+        "mtime": status.st_mtime_ns if status.st_mtime_ns < EXPLICIT_BEFORE_NS else "recent",
+    }
+    if not stat.S_ISDIR(status.st_mode):  # local file systems disagree on both for a directory
+        found |= {"size": status.st_size, "links": status.st_nlink}
+    return found
+
+
+# --- descriptors and data -----------------------------------------------------------------------------------
+
+
+@call
+def open_(name: str, target: str, flags: str, mode: str = "644") -> None:
+    if name in descriptors:
+        close(name)
+    descriptors[name] = on(os.open, target, bits(flags), int(mode, 8))
+
+
+@call
+def close(name: str) -> None:
+    number = fd(name)
+    del descriptors[name]
+    os.close(number)
+
+
+@call
+def dup(name: str, source: str) -> None:
+    number = os.dup(fd(source))
+    if name in descriptors:
+        close(name)
+    descriptors[name] = number
+
+
+@call
+def write(name: str, size: int, seed: int) -> int:
+    return os.write(fd(name), data(size, seed))
+
+
+@call
+def pwrite(name: str, offset: int, size: int, seed: int) -> int:
+    return os.pwrite(fd(name), data(size, seed), offset)
+
+
+@call
+def write_and_fsync(name: str, count: int, size: int, seed: int) -> None:
+    for number in range(count):
+        os.write(fd(name), data(size, seed + number))
+        os.fsync(fd(name))
+
+
+@call
+def mmap_write(name: str, offset: int, size: int, seed: int) -> None:
+    length = os.fstat(fd(name)).st_size
+    if offset < length:
+        with mmap.mmap(fd(name), length) as mapped:
+            mapped[offset : offset + size] = data(min(size, length - offset), seed)
+            mapped.flush()
+
+
+@call
+def read(name: str, size: int) -> str:
+    return digest(os.read(fd(name), size))
+
+
+@call
+def pread(name: str, offset: int, size: int) -> str:
+    return digest(os.pread(fd(name), size, offset))
+
+
+@call
+def lseek(name: str, offset: int, whence: str) -> int:
+    return os.lseek(fd(name), offset, bits(whence))
+
+
+@call
+def set_flags(name: str, flags: str) -> None:
+    fcntl.fcntl(fd(name), fcntl.F_SETFL, bits(flags))
+
+
+@call
+def fsync(name: str) -> None:
+    os.fsync(fd(name))
+
+
+@call
+def truncate(target: str, size: int) -> None:
+    on(os.truncate, target, size)
+
+
+@call
+def fallocate(name: str, mode: str, offset: int, size: int) -> None:
+    checked(libc.fallocate(fd(name), bits(mode), ctypes.c_int64(offset), ctypes.c_int64(size)))
+
+
+@call
+def copy_file_range(source: str, offset: int, target: str, target_offset: int, size: int) -> int:
+    """Repeat the call until it has copied everything: a short count is valid."""
+    total = 0
+    while total < size and (
+        count := os.copy_file_range(fd(source), fd(target), size - total, offset + total, target_offset + total)
+    ):
+        total += count
+        if os.path.sameopenfile(fd(source), fd(target)):  # a second call would copy what the first one appended
+            break
+    return total
+
+
+# --- attributes ---------------------------------------------------------------------------------------------
+
+
+@call
+def stat_(target: str) -> dict[str, object]:
+    return attributes(on(os.stat, target))
+
+
+@call
+def stat_field(target: str, field: str) -> int:
+    return getattr(on(os.stat, target), field)
+
+
+@call
+def access(target: str, mode: str) -> bool:
+    return on(os.access, target, bits(mode))
+
+
+@call
+def chmod(target: str, mode: str) -> None:
+    on(os.chmod, target, int(mode, 8))
+
+
+@call
+def chown(target: str, uid: int, gid: int) -> None:
+    on(os.chown, target, uid, gid)
+
+
+@call
+def lchown(path: str, uid: int, gid: int) -> None:
+    os.lchown(path, uid, gid)
+
+
+@call
+def utimens(target: str, time_ns: int | None) -> None:
+    on(os.utime, target, **({} if time_ns is None else {"ns": (time_ns, time_ns)}))
+
+
+@call
+def set_acl(target: str, kind: str, text: str) -> None:
+    """`text` has the form "u::6,u:1000:4,g::4,m::4,o::0"."""
+    value = struct.pack("<I", 2)
+    for entry in text.split(","):
+        tag, number, permissions = entry.split(":")
+        value += struct.pack("<HHI", ACL_TAGS[tag][bool(number)], int(permissions), int(number or 0xFFFFFFFF))
+    on(os.setxattr, target, ACL_NAMES[kind], value)
+
+
+@call
+def set_capability(target: str) -> None:
+    on(os.setxattr, target, "security.capability", struct.pack("<5I", 0x02000000, 1 << 10, 0, 0, 0))
+
+
+@call
+def setxattr(target: str, name: str, size: int, flags: str) -> None:
+    on(os.setxattr, target, name, data(size, size), bits(flags))
+
+
+@call
+def getxattr(target: str, name: str) -> str:
+    return on(os.getxattr, target, name).hex()
+
+
+@call
+def listxattr(target: str) -> list[str]:
+    return sorted(name for name in on(os.listxattr, target) if name != "security.selinux")
+
+
+@call
+def removexattr(target: str, name: str) -> None:
+    on(os.removexattr, target, name)
+
+
+# --- names --------------------------------------------------------------------------------------------------
+
+
+@call
+def mkdir(target: str, mode: str) -> None:
+    on(os.mkdir, target, int(mode, 8))
+
+
+@call
+def mkfifo(target: str, mode: str) -> None:
+    on(os.mkfifo, target, int(mode, 8))
+
+
+@call
+def symlink(text: str, target: str) -> None:
+    path, directory = at(target)
+    os.symlink(text, path, dir_fd=directory)
+
+
+@call
+def readlink(target: str) -> str:
+    return on(os.readlink, target)
+
+
+@call
+def link(source: str, target: str) -> None:
+    os.link(source, target)
+
+
+@call
+def unlink(target: str) -> None:
+    on(os.unlink, target)
+
+
+@call
+def rmdir(target: str) -> None:
+    on(os.rmdir, target)
+
+
+@call
+def rename(source: str, target: str, flags: str = "0") -> None:
+    (old, old_at), (new, new_at) = at(source), at(target)
+    checked(libc.renameat2(old_at or AT_FDCWD, os.fsencode(old), new_at or AT_FDCWD, os.fsencode(new), bits(flags)))
+
+
+@call
+def listdir(target: str) -> list[str]:
+    return sorted(on(os.listdir, target))
+
+
+# --- locks --------------------------------------------------------------------------------------------------
+
+
+@call
+def flock(name: str, kind: str) -> None:
+    fcntl.flock(fd(name), bits(kind) | fcntl.LOCK_NB)
+
+
+@call
+def lock(name: str, command: str, kind: str, start: int, length: int) -> str | None:
+    """For a GETLK command return only whether there is a conflict: which lock is reported is unspecified."""
+    result = fcntl.fcntl(fd(name), bits(command), FLOCK.pack(bits(kind), os.SEEK_SET, start, length, 0))
+    if "GETLK" not in command:
+        return None
+    return "free" if FLOCK.unpack(result)[0] == fcntl.F_UNLCK else "locked"
+
+
+# --- programs -----------------------------------------------------------------------------------------------
+
+
+@call
+def sh(script: str) -> tuple[int, str]:
+    """Return the exit status and the output. Error messages depend on the order of directory entries."""
+    done = subprocess.run(["sh", "-c", script], stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    return done.returncode, digest(done.stdout)
+
+
+# --- for the runner -----------------------------------------------------------------------------------------
+
+
+@call
+def start(directory: str, outside: str, uid: int, groups: Sequence[int]) -> None:
+    os.chdir(directory)
+    os.environ.update(OUTSIDE=outside, LC_ALL="C", TZ="UTC")
+    os.umask(0o002)
+    os.setgroups(groups)
+    os.setgid(uid)
+    os.setuid(uid)
+
+
+@call
+def open_files() -> dict[str, tuple[str, os.stat_result, int]]:
+    """Return the path, status and flags of each descriptor."""
+    return {
+        name: (str(Path(f"/proc/self/fd/{number}").readlink()), os.fstat(number), fcntl.fcntl(number, fcntl.F_GETFL))
+        for name, number in descriptors.items()
+    }
+
+
+@call
+def fsync_writable() -> None:
+    for number in descriptors.values():
+        if fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
+            os.fsync(number)
+
+
+@call
+def fsync_directory() -> None:
+    number = os.open(".", os.O_RDONLY)
+    try:
+        os.fsync(number)
+    finally:
+        os.close(number)
+
+
+def walk(path: str, names: Sequence[str]) -> Iterator[tuple[str, os.stat_result]]:
+    """Also look up `names` that are not listed, which finds stale directory entries in the kernel's cache."""
+    status = os.lstat(path)
+    yield path, status
+    if stat.S_ISDIR(status.st_mode):
+        listed = [entry.name for entry in Path(path).iterdir()]
+        for name in sorted(listed):
+            yield from walk(f"{path}/{name}", names)
+        for name in set(names) - set(listed):
+            with contextlib.suppress(FileNotFoundError):
+                yield f"{path}/{name} (not listed)", os.lstat(f"{path}/{name}")
+
+
+@call
+def inodes(names: Sequence[str]) -> dict[str, int]:
+    return {path: status.st_ino for path, status in walk(".", names)}
+
+
+@call
+def tree(names: Sequence[str]) -> dict[str, object]:
+    """Return everything that is compared of all files, under keys such as "./a mode"."""
+    found: dict[str, object] = {}
+    for path, status in walk(".", names):
+        facts = attributes(status)
+        if stat.S_ISREG(status.st_mode):
+            facts["content"] = digest(Path(path).read_bytes())
+        elif stat.S_ISLNK(status.st_mode):
+            facts["target"] = str(Path(path).readlink())
+        for name in set(os.listxattr(path, follow_symlinks=False)) - {"security.selinux"}:
+            facts[name] = os.getxattr(path, name, follow_symlinks=False).hex()
+        found |= {f"{path} {key}": value for key, value in facts.items()}
+    return found
+
+
+def reply(result: object) -> None:
+    pickle.dump(result, sys.stdout.buffer)
+    sys.stdout.buffer.flush()
+
+
+def session() -> int:
+    """Serve requests. Return 0 after "exit", and 1 at the end of the input."""
+    while True:
+        try:
+            name, arguments = pickle.load(sys.stdin.buffer)
+        except EOFError:
+            return 1
+        if name == "exit":
+            return 0
+        try:
+            reply(calls[name](*arguments))
+        except OSError as error:
+            reply(errno.errorcode[error.errno or 0])
+
+
+def main() -> None:
+    while True:
+        if not os.fork():
+            os._exit(session())
+        if os.wait()[1]:
+            return
+        reply(None)  # to "exit": the kernel has closed the child's descriptors
+
+
+if __name__ == "__main__":
+    main()

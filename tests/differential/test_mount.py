@@ -1,0 +1,170 @@
+"""Compare the mount with a local directory: error numbers, bytes and attributes of generated operations.
+
+SEEDS=500 runs more sequences and SEED=7 repeats one. A failure prints a shrunk transcript.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.differential.differences import intended, seeds
+from tests.differential.mount_runner import MOUNTS, WAIT_S, Runner
+from tests.differential.mount_steps import ALICE, CHUNK_SIZE, PROGRAMS, STAFF, Case, Process, Step, generate
+from tests.support.in_process.folders import cut, require_permission, why_not
+
+TMPFS = Path("/dev/shm")
+SETUPS = [("sync",), ("async",), ("low-memory",), ("sync", "low-memory"), ("async", "sync")]
+
+pytestmark = [
+    pytest.mark.skipif(os.geteuid() != 0, reason="changing users and owners requires root"),
+    pytest.mark.skipif(bool(why_not()), reason=why_not() or "FUSE is available"),
+    pytest.mark.timeout(600),
+]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    base = tmp_path_factory.mktemp("differential-mount")
+    require_permission(base / "probe")
+    settings = {"replication": "1", "fsync": "no", "dead_after": "5 m", "repair_after": "10 m"}
+    with ClusterUnderTest(base, masters=1, chunk_servers=1, chunk_size=CHUNK_SIZE, settings=settings) as started:
+        yield started
+
+
+def dfs(cluster: ClusterUnderTest, *arguments: str) -> None:
+    done = cluster.run_cli(*arguments)
+    assert done.returncode == 0, done.stderr
+
+
+def mount(cluster: ClusterUnderTest, base: Path, name: str) -> None:
+    dfs(cluster, "mount", "-o", f"timeout=2m,log={base / name}.log,{MOUNTS[name]}", str(base / name))
+
+
+@contextlib.contextmanager
+def shared_directory(parent: Path | None) -> Iterator[Path]:
+    """Create a directory that the test's users can enter, unlike those of pytest."""
+    with tempfile.TemporaryDirectory(prefix="dfs-mount-", dir=parent) as name:
+        try:
+            os.chown(name, 0, STAFF)
+        except OSError as error:
+            pytest.skip(f"the test's users are not available: {error}")
+        Path(name).chmod(0o750)
+        yield Path(name).resolve()
+
+
+@pytest.fixture(scope="module")
+def runner(cluster: ClusterUnderTest) -> Iterator[Runner]:
+    with contextlib.ExitStack() as stack:
+        base = stack.enter_context(shared_directory(None))
+        outside = stack.enter_context(shared_directory(TMPFS if TMPFS.is_dir() else None))
+        stack.callback(cut, base)
+        found = stack.enter_context(contextlib.closing(Runner(base, outside)))
+        require_reference(found)
+        for name in MOUNTS:
+            mount(cluster, base, name)
+        yield found
+
+
+def require_reference(runner: Runner) -> None:
+    """Skip the tests if the local file system lacks a feature that they compare."""
+    (runner.base / "probe").write_text("probe")
+    probes = [
+        ("set_acl", "probe", "access", f"u::6,u:{ALICE}:4,g::4,m::4,o::0"),
+        ("setxattr", "probe", "user.one", 1, "0"),
+        ("setxattr", "probe", "trusted.one", 1, "0"),
+        ("set_capability", "probe"),
+    ]
+    with runner.worker(runner.base) as worker:
+        errors = [f"{probe[0]}: {error}" for probe in probes if (error := worker.call(*probe))]
+    if errors:
+        pytest.skip(f"{runner.base.parent} cannot serve as the reference file system ({', '.join(errors)})")
+
+
+def check(runner: Runner, case: Case, seed: int) -> None:
+    difference = runner.difference(case)
+    if difference is not None and difference.kind in ("flock", "lock"):
+        # The daemon waits a limited time for the kernel to report a close. An overloaded machine can exceed it once.
+        difference = runner.difference(case)
+    if difference is not None:
+        shrunk = runner.shrink(case, difference)
+        pytest.fail(f"SEED={seed} differs:\n{shrunk}\n\nBefore shrinking:\n{difference}", pytrace=False)
+
+
+@pytest.mark.parametrize("seed", seeds(40))
+def test_system_calls_match_a_local_directory(runner: Runner, seed: int) -> None:
+    check(runner, generate(seed, SETUPS[seed % len(SETUPS)]), seed)
+
+
+@pytest.mark.parametrize("seed", seeds(15))
+def test_programs_match_a_local_directory(runner: Runner, seed: int) -> None:
+    if missing := [program for program in PROGRAMS if shutil.which(program) is None]:
+        pytest.skip(f"not installed: {', '.join(missing)}")
+    if runner.base.stat().st_dev == runner.outside.stat().st_dev:
+        pytest.skip(f"moves between file systems require {TMPFS} to differ from that of {runner.base.parent}")
+    check(runner, generate(seed, SETUPS[seed % len(SETUPS)], with_programs=True), seed)
+
+
+def test_trees_match_after_a_remount(cluster: ClusterUnderTest, runner: Runner) -> None:
+    """With close=async, `dfs umount` is the only thing that waits for the last commits."""
+    with contextlib.ExitStack() as stack:
+        runs = [stack.enter_context(runner.running(generate(seed, ("async",)))) for seed in seeds(3)[:10]]
+        for run in runs:
+            run.steps()
+        for run in runs:
+            run.leave_mounts()
+        dfs(cluster, "umount", str(runner.base / "async"))
+        mount(cluster, runner.base, "async")
+        for run in runs:
+            run.check_tree_on("async")
+
+
+OPEN = ("open", "fd0", "a", "O_RDWR|O_CREAT")
+INTENDED = [
+    (intended("mount-hard-links"), [OPEN, ("link", "a", "b")]),
+    (intended("mount-name-bytes"), [("mkdir", os.fsdecode(b"\xff"), "755")]),
+    (intended("mount-nanoseconds"), [OPEN, ("utimens", "a", 1001), ("stat", "a")]),
+    (intended("mount-fallocate"), [OPEN, ("fallocate", "fd0", "KEEP_SIZE", 0, 1)]),
+    (intended("mount-holes"), [OPEN, ("truncate", "a", CHUNK_SIZE), ("stat_field", "a", "st_blocks")]),
+    (intended("mount-tmpfile"), [("open", "fd0", ".", "O_RDWR|O_TMPFILE")]),
+    (intended("mount-rename-exchange"), [OPEN, ("mkdir", "d", "755"), ("rename", "a", "d", "RENAME_EXCHANGE")]),
+]
+
+
+@pytest.mark.parametrize("calls", [calls for _, calls in INTENDED], ids=lambda calls: calls[-1][0])
+def test_documented_difference_still_exists(runner: Runner, calls: list[tuple[Any, ...]]) -> None:
+    """The generator avoids these calls. When one is implemented, generate it and remove its row from the table."""
+    steps = tuple(Step(0, name, tuple(arguments)) for name, *arguments in calls)
+    difference = runner.difference(Case(("sync",), (Process(0),), steps))
+    assert difference is not None
+    assert difference.kind == steps[-1].name, difference
+
+
+def test_directory_link_count_and_access_time_are_not_stored(runner: Runner) -> None:
+    """Local file systems disagree on both, so the generated tests compare neither."""
+    with runner.worker(runner.base / "sync") as worker:
+        for call in [("mkdir", "counted", "755"), ("mkdir", "counted/d", "755"), ("utimens", "counted", 1000)]:
+            assert worker.call(*call) is None
+    with runner.worker(runner.base / "low-memory" / "counted") as worker:
+        wait_until(lambda: worker.call("stat_field", ".", "st_mtime_ns") == 1000, WAIT_S, "the time is visible")
+        assert worker.call("listdir", ".") == ["d"]
+        assert (worker.call("stat_field", ".", "st_nlink") == 1) is intended("mount-directory-links")
+        assert (worker.call("stat_field", ".", "st_atime_ns") == 1000) is intended("mount-atime")
+
+
+def test_directory_lock_is_local_to_one_mount(runner: Runner) -> None:
+    with contextlib.ExitStack() as stack:
+        results = []
+        for name in ("sync", "sync", "async"):
+            worker = stack.enter_context(runner.worker(runner.base / name))
+            worker.call("open", "fd0", ".", "O_RDONLY")
+            results.append(worker.call("flock", "fd0", "LOCK_EX"))
+    assert results == [None, "EAGAIN", None if intended("mount-directory-locks") else "EAGAIN"]
