@@ -1,6 +1,6 @@
-"""`dfs://` for fsspec, and so for pandas, pyarrow, dask, duckdb, zarr, xarray and whatever else opens files through it.
+"""The `dfs://` file system for fsspec, used by pandas, pyarrow, dask, duckdb, zarr and xarray.
 
-fsspec finds the class by the entry point `fsspec.specs`; nothing else of dfs needs fsspec to be installed.
+fsspec discovers the class through the `fsspec.specs` entry point. No other part of dfs requires fsspec.
 """
 
 from dfs.fsspec.file_system import DfsFileSystem

@@ -1,6 +1,6 @@
-"""One client for each cluster and process, shared by all file systems that name the same: fsspec makes one per thread.
+"""One shared client per cluster and process. fsspec creates a file system instance per thread.
 
-What says which cluster is meant travels to other processes; the secret never does, only the name of its file.
+A pickled file system contains the connection options. They include the path of the secret file, never the secret.
 """
 
 from __future__ import annotations
@@ -15,12 +15,11 @@ from dfs.client.rpc.connections import fork_count
 from dfs.errors import InvalidArgument
 
 _lock = threading.Lock()
-_clients: dict[tuple[int, ClusterOptions], DfsClient] = {}  # by the count of forks: each process has its own
+_clients: dict[tuple[int, ClusterOptions], DfsClient] = {}  # keyed by fork count, so a child gets new clients
 
 
 class ClusterOptions(NamedTuple):
-    """Which cluster: that of the file `config`, or of `masters` with `cluster` and `secret_file`, else the one that the
-    command line uses."""
+    """Connection options: `config`, or `masters`, `cluster` and `secret_file`. The default is the CLI's cluster."""
 
     config: str | None = None
     masters: tuple[str, ...] = ()
@@ -30,19 +29,19 @@ class ClusterOptions(NamedTuple):
     replication: int | None = None
 
     def connect(self) -> DfsClient:
-        """Return a client of its own."""
+        """Return a new client."""
         if not self.masters:
             return DfsClient.connect(self.config, timeout_s=self.timeout_s, replication=self.replication)
         if not self.cluster or not self.secret_file:
             raise InvalidArgument(
-                "`masters` need `cluster` and `secret_file` beside them; or name a cluster.ini: `config`"
+                "`masters` requires `cluster` and `secret_file`; alternatively, set `config` to a cluster.ini"
             )
         access = ClusterAccess(self.cluster, self.masters, Path(self.secret_file).expanduser())
         return DfsClient(access, timeout_s=self.timeout_s or 30.0, replication=self.replication or 0)
 
 
 def shared_client(options: ClusterOptions) -> DfsClient:
-    """Return this process's client."""
+    """Return this process's client for the options, and create it on first use."""
     key = fork_count(), options
     found = _clients.get(key)
     if found is None:
@@ -54,16 +53,16 @@ def shared_client(options: ClusterOptions) -> DfsClient:
 
 
 def close_clients() -> None:
-    """Close all clients of this process; file systems make new ones when they need them."""
+    """Close all clients of this process. File systems reconnect on their next use."""
     with _lock:
         for key in [key for key in _clients if key[0] == fork_count()]:
             _clients.pop(key).close()
 
 
-def _forked() -> None:
-    """Another thread may have held the lock at the fork."""
+def _reset_lock_after_fork() -> None:
+    """Replace the lock, which another thread may have held at the time of the fork."""
     global _lock  # noqa: PLW0603
     _lock = threading.Lock()
 
 
-os.register_at_fork(after_in_child=_forked)
+os.register_at_fork(after_in_child=_reset_lock_after_fork)

@@ -1,7 +1,6 @@
-"""The file system that fsspec knows as `dfs`: thin over `DfsClient`.
+"""`DfsFileSystem`: the fsspec interface on top of `DfsClient`.
 
-Nothing is cached: what is listed is what is there. What fsspec would do file by file is planned by its own rules, so
-that names end up where its users expect them, and then done at once.
+Listings are never cached. Operations on many files follow fsspec's naming rules (see `planning`) and run in batches.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ from dfs.client.packs import PackEvents, PackItem
 from dfs.client.writer import TextWriter
 from dfs.errors import DfsError, InvalidArgument, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.fsspec.clients import ClusterOptions, shared_client
-from dfs.fsspec.files import CachedFile, ReadFile, Together, WrittenFile
+from dfs.fsspec.files import AtomicTransaction, CachedFile, ReadFile, WrittenFile
 from dfs.fsspec.planning import plan_copy, plan_get, plan_put
 from dfs.fsspec.urls import SCHEME, has_directory_suffix, to_path, warn_about_unknown_options
 from dfs.net.messages import PACKED_FILES_MAX
 
-FILES_AT_ONCE: Final = 8  # from which ranges are read
+PARALLEL_FILES: Final = 8  # files that `cat_ranges` reads concurrently
 # Errors that mean that a path does not resolve to anything.
 UNRESOLVED: Final = (NotFound, NotADirectory, LinkLoop, InvalidName)
 # Modules that pass keys or file names to `rm`, never patterns.
@@ -47,16 +46,16 @@ CHECKSUM_KEYS: Final = ("name", "size", "type", "mtime", "inode", "version", "re
 
 
 class DfsFileSystem(AbstractFileSystem):
-    """Files of a dfs cluster. URLs are `dfs:///directory/file`.
+    """The files of a dfs cluster. URLs have the form `dfs:///directory/file`.
 
-    `config` names a cluster.ini, or `masters` (host:port), `cluster` and `secret_file` say where it is; without them it
-    is the cluster that the command line uses. `trash`: whether `rm` can be undone for some days, which costs space as
-    long. `auto_mkdir`: whether directories are made for files that are written into them.
+    Select the cluster with `config` (the path of a cluster.ini), or with `masters` (host:port), `cluster` and
+    `secret_file`. The default is the cluster that the command line uses. With `trash`, `rm` moves files to the trash,
+    where they use space until they expire. With `auto_mkdir`, writing a file creates missing parent directories.
     """
 
     protocol: ClassVar[str] = SCHEME
     root_marker = "/"
-    transaction_type = Together
+    transaction_type = AtomicTransaction
 
     def __init__(
         self,
@@ -80,7 +79,7 @@ class DfsFileSystem(AbstractFileSystem):
 
     @property
     def client(self) -> DfsClient:
-        """The client of this process, for all that fsspec has no word for."""
+        """The underlying `DfsClient`, for features that the fsspec interface does not cover."""
         return shared_client(self._options)
 
     @property
@@ -89,12 +88,12 @@ class DfsFileSystem(AbstractFileSystem):
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
-        """Return the path of a URL; `dfs://a/b` is the same as `dfs:///a/b`, since there is no host."""
+        """Return the normalized path of a URL, or of each URL in a list."""
         if isinstance(path, list):
             return [cls._strip_protocol(item) for item in path]
         return to_path(stringify_path(path))
 
-    # --- looking ----------------------------------------------------------------------------------------------
+    # --- metadata ---------------------------------------------------------------------------------------------------
 
     def describe(self, status: FileStatus, path: str | None = None) -> dict[str, Any]:
         """Convert a status to an fsspec info dictionary."""
@@ -249,11 +248,11 @@ class DfsFileSystem(AbstractFileSystem):
         return datetime.fromtimestamp(self._target_info(path)["mtime"], UTC)
 
     def ukey(self, path: str) -> str:
-        """Return what is another one as soon as the content is."""
+        """Return a key that changes whenever the content changes."""
         info = self._target_info(path)
-        return f"{info['inode']}-{info['version']}-{info['size']}"  # records come without a new version
+        return f"{info['inode']}-{info['version']}-{info['size']}"  # record appends do not change the version
 
-    # --- names --------------------------------------------------------------------------------------------------
+    # --- namespace changes ------------------------------------------------------------------------------------------
 
     def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
         path = self._strip_protocol(path)
@@ -275,9 +274,11 @@ class DfsFileSystem(AbstractFileSystem):
         self.client.remove_directory(self._strip_protocol(path))
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, trash: bool | None = None) -> None:
-        """Delete files, or directories with `recursive`; into the trash, unless told otherwise here or at the start."""
+        """Delete files and, with `recursive`, directories. `trash` overrides the storage option of the same name."""
         if maxdepth is not None:
-            raise InvalidArgument("a directory is deleted as a whole, not to a depth; give no `maxdepth`")
+            raise InvalidArgument(
+                "`rm` does not support `maxdepth`: a directory is always deleted with all its contents"
+            )
         skips_trash = not (self.trash if trash is None else trash)
         names = self._normalize_all(path)
         caller = sys._getframe().f_back
@@ -303,17 +304,17 @@ class DfsFileSystem(AbstractFileSystem):
         """Expand a path, and omit matches inside a matched directory: they are moved or removed with it."""
         matches = self.expand_path(path)
         matched = set(matches)
-        return [match for match in matches if matched.isdisjoint(_parents_of([match]) - {match})]
+        return [match for match in matches if matched.isdisjoint(_ancestors([match]) - {match})]
 
     def rm_file(self, path: str) -> None:
-        """Delete the file of this very name, whatever it is as a pattern."""
+        """Delete one file. The path is never expanded as a pattern."""
         self.client.delete(self._strip_protocol(path), skip_trash=not self.trash)
 
     _rm = rm_file
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
-        """Rename files and whole directories: no byte moves. Into `path2` when that is a directory."""
-        del recursive, maxdepth  # a directory moves with all that is in it
+        """Rename files and directories without copying data. If `path2` is a directory, move them into it."""
+        del recursive, maxdepth  # a directory always moves with all its contents
         names = self._normalize_all(path1)
         if isinstance(path2, list | tuple):
             pairs = list(zip(names, self._normalize_all(path2), strict=True))
@@ -326,10 +327,10 @@ class DfsFileSystem(AbstractFileSystem):
             is_into = not is_single or sources != names or has_directory_suffix(os.fspath(path2)) or self.isdir(target)
             pairs = [(source, paths.join(target, paths.basename(source)) if is_into else target) for source in sources]
         if len({target for _, target in pairs}) < len(pairs):
-            raise InvalidArgument("several of these would get the same name, and only the last one stay; nothing moved")
+            raise InvalidArgument("several sources would be moved to the same name; nothing was moved")
         for source, target in pairs:
             if is_link_to(self.client, source, target):
-                raise InvalidArgument(f"{source!r} and {target!r} are the same file: the link would replace it")
+                raise InvalidArgument(f"{source!r} and {target!r} are the same file: the link would replace its target")
             self._make_parent(target)
             self.client.rename(source, target, overwrite=True)
 
@@ -372,7 +373,7 @@ class DfsFileSystem(AbstractFileSystem):
         return True
 
     def cp_file(self, path1: str, path2: str, **_: Any) -> None:
-        """Copy without moving a byte."""
+        """Copy one file without transferring data. For a directory, create an empty one."""
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         self._make_parent(target)
         if self.isdir(source):
@@ -392,7 +393,7 @@ class DfsFileSystem(AbstractFileSystem):
         if self.auto_mkdir:
             self.client.make_directory(paths.parent(path), parents=True)
 
-    # --- open files -----------------------------------------------------------------------------------------------
+    # --- open files -------------------------------------------------------------------------------------------------
 
     def open(
         self,
@@ -403,7 +404,7 @@ class DfsFileSystem(AbstractFileSystem):
         compression: str | None = None,
         **options: Any,
     ) -> Any:
-        """Open a file as Python's `open` does. What is written is there when it is closed in good order."""
+        """Open a file as Python's `open` does. A written file appears when it is closed without an error."""
         path = self._strip_protocol(path)
         if "r" in mode:
             return super().open(path, mode, block_size, cache_options, compression, **options)
@@ -434,7 +435,7 @@ class DfsFileSystem(AbstractFileSystem):
         writer = self.client.open(path, cast(Any, mode), parents=self.auto_mkdir, commit=autocommit)
         return WrittenFile(self, writer, compress)
 
-    # --- whole files, many at once ----------------------------------------------------------------------------------
+    # --- whole files and batches ------------------------------------------------------------------------------------
 
     def cat_file(self, path: Any, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
         with self.client.open(self._strip_protocol(path)) as file:
@@ -471,13 +472,13 @@ class DfsFileSystem(AbstractFileSystem):
     def cat_ranges(
         self, paths: list[str], starts: Any, ends: Any, max_gap: int | None = None, on_error: str = "return", **_: Any
     ) -> list[Any]:
-        """Return byte ranges of files; all of one file are asked for at once."""
-        del max_gap  # servers send ranges of a chunk together anyway
+        """Return byte ranges of files. The ranges of one file are requested together."""
+        del max_gap  # the ranges of a chunk already share one request
         count = len(paths)
         starts = starts if isinstance(starts, list) else [starts] * count
         ends = ends if isinstance(ends, list) else [ends] * count
         if not len(starts) == len(ends) == count:
-            raise ValueError("there must be as many starts and ends as paths")
+            raise ValueError("`paths`, `starts` and `ends` must have the same length")
         wanted: dict[str, list[int]] = {}
         for index, path in enumerate(paths):
             wanted.setdefault(self._strip_protocol(path), []).append(index)
@@ -499,12 +500,12 @@ class DfsFileSystem(AbstractFileSystem):
         if len(wanted) == 1:
             read(*wanted)
         else:
-            with ThreadPoolExecutor(min(FILES_AT_ONCE, max(1, len(wanted)))) as pool:
+            with ThreadPoolExecutor(min(PARALLEL_FILES, max(1, len(wanted)))) as pool:
                 list(pool.map(read, wanted))
         return found
 
     def pipe(self, path: Any, value: bytes | None = None, **options: Any) -> None:
-        """Store bytes as a file, or a dict of them as many."""
+        """Write bytes to a file, or write several files from a dictionary of contents by path."""
         if not isinstance(path, dict):
             self.pipe_file(path, cast(bytes, value), **options)
             return
@@ -518,7 +519,7 @@ class DfsFileSystem(AbstractFileSystem):
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **_: Any) -> None:
         overwrite, value = mode != "create", _content(value)
-        if self._intrans:  # there at its end, or never
+        if self._intrans:  # deferred until the transaction commits
             with self.open(path, "wb" if overwrite else "xb") as file:
                 file.write(value)
             return
@@ -532,15 +533,15 @@ class DfsFileSystem(AbstractFileSystem):
         status = self.client.stat(rpath)
         if not isfilelike(target):
             target = Path(make_path_posix(target))
-            folder = target if status.kind is Kind.DIRECTORY else target.parent
-            folder.mkdir(parents=True, exist_ok=True)
-            if folder is target:
+            directory = target if status.kind is Kind.DIRECTORY else target.parent
+            directory.mkdir(parents=True, exist_ok=True)
+            if directory is target:
                 return
         callback.set_size(status.size)
         self.client.get(rpath, target, progress=callback.relative_update)
 
-    def _waits(self, count: int) -> bool:
-        """Whether so many files that are put now are there at the end of a transaction, or never; more do not wait."""
+    def _fits_in_transaction(self, count: int) -> bool:
+        """Return whether a transaction is open and has room for `count` more files."""
         return self._intrans and len(self.transaction.files) + count <= PACKED_FILES_MAX
 
     def put_file(
@@ -552,7 +553,7 @@ class DfsFileSystem(AbstractFileSystem):
             return
         callback.set_size(source.stat().st_size)
         is_new, parents = mode == "create", self.auto_mkdir
-        if self._waits(1):
+        if self._fits_in_transaction(1):
             with self.open(target, "xb" if is_new else "wb") as file:
                 copy_all(source, lambda piece: callback.relative_update(file.write(piece)))
             return
@@ -568,19 +569,19 @@ class DfsFileSystem(AbstractFileSystem):
         mode: str = "overwrite",
         **_: Any,
     ) -> None:
-        """Store local files and trees; small files go by the hundred."""
+        """Upload local files and directories. Small files are uploaded in batches."""
         pairs = plan_put(self, lpath, rpath, recursive=recursive, maxdepth=maxdepth)
         callback.set_size(len(pairs))
         items, lock = [], threading.Lock()
-        parents = _parents_of(remote for _, remote in pairs)
+        parents = _ancestors(remote for _, remote in pairs)
         last = {remote: index for index, (_, remote) in enumerate(pairs)}
         for index, (local, remote) in enumerate(pairs):
             if last[remote] != index:  # batches are not ordered, and a later source must overwrite this one
                 self.put_file(local, remote, mode=mode)
             elif remote not in parents or not Path(local).is_dir():
-                items.append(PackItem(cast(Path, local), remote))  # a Path for each costs a third of reading the file
+                items.append(PackItem(cast(Path, local), remote))  # a Path per file would add a third to the read time
                 continue
-            elif not self.auto_mkdir:  # else it is made with what is in it
+            elif not self.auto_mkdir:  # otherwise, uploading its contents creates it
                 self.client.make_directory(remote, parents=True)
             callback.relative_update(1)
 
@@ -591,16 +592,16 @@ class DfsFileSystem(AbstractFileSystem):
         def failed(_item: PackItem, error: DfsError) -> None:
             raise error
 
-        def store_alone(item: PackItem) -> None:
+        def upload_separately(item: PackItem) -> None:
             with callback.branched(str(item.source), item.path) as child:
                 self.put_file(item.source, item.path, callback=child, mode=mode)
             stored(item)
 
-        if len(items) == 1 or self._waits(len(items)):
+        if len(items) == 1 or self._fits_in_transaction(len(items)):
             for item in items:
-                store_alone(item)
+                upload_separately(item)
             return
-        events = PackEvents(stored, failed, store_alone)
+        events = PackEvents(stored, failed, upload_separately)
         self.client.put_many(items, events, overwrite=mode != "create", parents=self.auto_mkdir)
 
     def get(
@@ -612,7 +613,7 @@ class DfsFileSystem(AbstractFileSystem):
         maxdepth: int | None = None,
         **_: Any,
     ) -> None:
-        """Fetch files and trees; small files come by the hundred."""
+        """Download files and directories. Small files are downloaded in batches."""
         pairs = plan_get(self, rpath, lpath, recursive=recursive, maxdepth=maxdepth)
         callback.set_size(len(pairs))
         if not 1 < len(pairs) == len(dict(pairs)) == len({local for _, local in pairs}):
@@ -647,11 +648,11 @@ def _content(value: Any) -> Any:
     return value
 
 
-def _parents_of(names: Iterable[str]) -> set[str]:
-    """Return all directories in which something of these names is."""
+def _ancestors(names: Iterable[str]) -> set[str]:
+    """Return all ancestor directories of the paths."""
     found: set[str] = set()
-    folders = {paths.parent(name) for name in names}
-    while folders:
-        found |= folders
-        folders = {paths.parent(folder) for folder in folders} - found
+    directories = {paths.parent(name) for name in names}
+    while directories:
+        found |= directories
+        directories = {paths.parent(directory) for directory in directories} - found
     return found

@@ -1,7 +1,7 @@
-"""Open files of `DfsFileSystem`.
+"""The file objects and the transaction class of `DfsFileSystem`.
 
-What is written is a file only when it is closed in good order, whatever is wrapped around it: a compressor, text, and
-those of fsspec's and pandas' objects that close files without a word of the error that ended their `with` block.
+A written file is committed only if it is closed without an error. This also holds below a compressor or a text wrapper,
+and for the context managers of fsspec and pandas, which close the file normally even if their `with` block raised.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
     from dfs.fsspec.file_system import DfsFileSystem
 
-BUFFER_SIZE: Final = 256 * 1024  # bytes that are read at once for who reads on in small steps
-# Modules that put text and compressors around files, and whose `__exit__` does not tell of errors:
+BUFFER_SIZE: Final = 256 * 1024  # bytes of readahead for small sequential reads
+# Modules that wrap files in text and compression layers, and whose `__exit__` does not pass the exception on.
 WRAPPERS: Final = frozenset({"fsspec.core", "pandas.io.common"})
-WRAPPERS_DEPTH_MAX: Final = 8  # calls between such an `__exit__` and `close`
+WRAPPERS_DEPTH_MAX: Final = 8  # stack frames between such an `__exit__` and `close`
 
 
 class _Handle:
@@ -58,7 +58,7 @@ class _Handle:
 
 
 class ReadFile(io.BufferedIOBase):
-    """A file that is read. Reads at new places fetch what is asked for, and those that go on more than that."""
+    """A file open for reading. Random reads fetch only the requested bytes; sequential reads use readahead."""
 
     mode = "rb"
 
@@ -70,7 +70,7 @@ class ReadFile(io.BufferedIOBase):
         self.blocksize = BUFFER_SIZE
         self._handle = _Handle(fs, raw)
         self._position = 0
-        self._next = 0  # where a read would go on
+        self._sequential_offset = 0  # the offset at which a read counts as sequential
         self._buffer = b""
         self._buffer_start = 0
 
@@ -103,7 +103,7 @@ class ReadFile(io.BufferedIOBase):
         self._check_open()
         bases = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.size}
         if whence not in bases or bases[whence] + offset < 0:
-            raise ValueError(f"there is no position {offset} from {whence} in {self.path!r}")
+            raise ValueError(f"invalid seek in {self.path!r}: offset {offset}, whence {whence}")
         self._position = bases[whence] + offset
         return self._position
 
@@ -114,7 +114,7 @@ class ReadFile(io.BufferedIOBase):
         inner = start - self._buffer_start
         if inner >= 0 and inner + length <= len(self._buffer):
             data = self._buffer[inner : inner + length]
-        elif start != self._next:
+        elif start != self._sequential_offset:
             data = self._handle.file.read_at(start, length)
         elif length >= BUFFER_SIZE:
             self._handle.file.seek(start)
@@ -124,7 +124,7 @@ class ReadFile(io.BufferedIOBase):
             self._handle.file.seek(start + len(rest))
             self._buffer, self._buffer_start = rest + self._handle.file.read(BUFFER_SIZE), start
             data = self._buffer[:length]
-        self._position = self._next = start + len(data)
+        self._position = self._sequential_offset = start + len(data)
         return data
 
     def read1(self, size: int | None = -1) -> bytes:
@@ -137,13 +137,13 @@ class ReadFile(io.BufferedIOBase):
         return len(data)
 
     def peek(self, _size: int = 0) -> bytes:
-        """Return the bytes that come next, without moving."""
+        """Return the next bytes without advancing the position."""
         position = self.tell()
         inner = position - self._buffer_start
         if not 0 <= inner < len(self._buffer):
-            self._next = position  # so that the buffer is filled
+            self._sequential_offset = position  # makes the next read fill the buffer
             self.read(1)
-            self._position = self._next = position
+            self._position = self._sequential_offset = position
             inner = position - self._buffer_start
         return self._buffer[inner : self.size - self._buffer_start]
 
@@ -165,7 +165,7 @@ def _reopened(fs: DfsFileSystem, path: str, position: int) -> ReadFile:
 
 
 class CachedFile(AbstractBufferedFile):
-    """A file that is read through one of fsspec's caches, for those who ask for a `cache_type`."""
+    """A file open for reading through one of fsspec's caches. Used when the caller passes `cache_type`."""
 
     def __init__(self, fs: DfsFileSystem, raw: DfsFile, **options: Any) -> None:
         self._handle = _Handle(fs, raw)
@@ -184,7 +184,7 @@ class CachedFile(AbstractBufferedFile):
 
 
 class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
-    """A file that is written, maybe through a compressor."""
+    """A file open for writing, optionally through a compressor."""
 
     def __init__(self, fs: DfsFileSystem, raw: DfsWriter, compress: Callable[..., Any] | None) -> None:
         super().__init__()
@@ -198,7 +198,7 @@ class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
         return cast(int, self._top.write(data))
 
     def flush(self) -> None:
-        """Do nothing: nobody sees any of it before it is closed."""
+        """Do nothing: the data is not visible before the file is closed."""
 
     def tell(self) -> int:
         return cast(int, self._top.tell())
@@ -207,15 +207,18 @@ class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
         return True
 
     def seekable(self) -> bool:
-        """Return False; but true to who puts text around this, and asks only whether a mark of its encoding belongs
-        there: at the start of a file, not where something is added."""
-        caller = sys._getframe().f_back  # none in a thread that is not Python's
+        """Return False, except to a module in `WRAPPERS`.
+
+        `TextIOWrapper` checks the position only of a seekable file, and would otherwise write a byte order mark in the
+        middle of a file that is opened for appending.
+        """
+        caller = sys._getframe().f_back  # None in a thread that Python did not start
         return caller is not None and caller.f_globals.get("__name__") in WRAPPERS
 
     def close(self) -> None:
         if self.closed:
             return
-        if _is_left_by_error():
+        if _is_closed_by_failed_block():
             self.discard()
             return
         try:
@@ -228,19 +231,19 @@ class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
             super().close()
 
     def commit(self) -> None:
-        """Make it the file, at the end of a transaction."""
+        """Commit the file at the end of a transaction."""
         self.raw.commit()
 
     def discard(self) -> None:
-        """Close, and store nothing."""
-        self.raw.discard()  # first: some compressors close what they write to
+        """Close the file without committing it."""
+        self.raw.discard()  # first, because some compressors close the underlying file
         if not self.closed and self._top is not self.raw:
-            with contextlib.suppress(DfsError, OSError, ValueError):  # of what nobody will read
+            with contextlib.suppress(DfsError, OSError, ValueError):  # the output is discarded anyway
                 self._top.close()
         super().close()
 
     def forget(self) -> None:
-        """Hear that nobody holds this any more."""
+        """Discard the file when it is garbage-collected, and warn if it was never closed."""
         self.raw.forget()
         super().close()
 
@@ -248,8 +251,8 @@ class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
         self.forget()
 
 
-class Together(Transaction):
-    """A transaction whose files appear at one instant, all or none; in a cluster of an earlier release one by one."""
+class AtomicTransaction(Transaction):
+    """A transaction that commits its files atomically, or one by one if the cluster's feature level is too low."""
 
     files: deque[WrittenFile]
 
@@ -257,7 +260,7 @@ class Together(Transaction):
         fs = self.fs
         try:
             self._complete(commit=commit)
-        finally:  # fsspec before 2026 leaves it open after an error, and nothing that is written later is ever stored
+        finally:  # fsspec before 2026 leaves the transaction open after an error, so later writes would be lost
             fs._intrans, fs._transaction = False, None
             while self.files:
                 self.files.popleft().discard()
@@ -277,8 +280,8 @@ class Together(Transaction):
         super().complete(commit=commit)
 
 
-def _is_left_by_error() -> bool:
-    """Whether the wrapper that closes a file does so because its `with` block failed."""
+def _is_closed_by_failed_block() -> bool:
+    """Return whether a module in `WRAPPERS` is closing the file because its `with` block raised."""
     error = sys.exc_info()[1]
     if error is None:
         return False

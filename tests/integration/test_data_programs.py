@@ -1,4 +1,4 @@
-"""Do data programs get from `dfs://` what they get from local files? Each does the same job on both."""
+"""Run the same job of each data library on local files and on `dfs://`, and compare the results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ JOBS = (  # functions of tests/support/data_programs.py
     "pandas_parquet",
     "pandas_csv",
     "pandas_csv_gz",
-    "pandas_csv_with_mark",
+    "pandas_csv_with_bom",
     "pyarrow_dataset",
     "dask_threads",
     "dask_processes",
@@ -45,7 +45,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_a_program_gets_what_it_gets_from_local_files(
+def test_a_job_has_the_same_result_as_on_local_files(
     name: str, programs: ModuleType, cluster: ClusterUnderTest, tmp_path: Path
 ) -> None:
     job = getattr(programs, name)
@@ -54,19 +54,19 @@ def test_a_program_gets_what_it_gets_from_local_files(
     programs.assert_same(found, expected)
 
 
-def test_a_leader_that_dies_while_a_table_is_written_changes_nothing(
+def test_writing_a_table_survives_a_leader_crash(
     programs: ModuleType, cluster: ClusterUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, write = cluster.leader(), DfsWriter.write
     killed: list[str] = []
 
-    def write_on(writer: DfsWriter, data: bytes) -> int:
+    def kill_leader_and_write(writer: DfsWriter, data: bytes) -> int:
         if not killed:
             killed.append(leader)
             cluster.kill(leader)
         return write(writer, data)
 
-    monkeypatch.setattr(DfsWriter, "write", write_on)
+    monkeypatch.setattr(DfsWriter, "write", kill_leader_and_write)
     options = {"config": str(cluster.config_path)}
     table = programs.table()
     table.to_parquet("dfs:///killed/table.parquet", storage_options=options)
@@ -75,17 +75,17 @@ def test_a_leader_that_dies_while_a_table_is_written_changes_nothing(
     cluster.restart(leader)
 
 
-def test_a_table_that_cannot_be_written_leaves_no_file(programs: ModuleType, cluster: ClusterUnderTest) -> None:
-    class Odd:
+def test_a_failed_table_write_leaves_no_file(programs: ModuleType, cluster: ClusterUnderTest) -> None:
+    class Unprintable:
         def __str__(self) -> str:
             raise ZeroDivisionError
 
     options = {"config": str(cluster.config_path)}
     pd = programs.pd
-    odd = pd.DataFrame({"odd": pd.Series([*range(100), Odd()], dtype=object)})
+    unprintable = pd.DataFrame({"unprintable": pd.Series([*range(100), Unprintable()], dtype=object)})
     for path in ("failed.csv", "failed.csv.gz"):
         with pytest.raises(ZeroDivisionError):
-            odd.to_csv(f"dfs:///{path}", storage_options=options)
+            unprintable.to_csv(f"dfs:///{path}", storage_options=options)
     with pytest.raises(programs.pa.ArrowInvalid):
-        odd.to_parquet("dfs:///failed.parquet", storage_options=options)
+        unprintable.to_parquet("dfs:///failed.parquet", storage_options=options)
     assert not [name for name in fsspec.filesystem("dfs", **options).ls("/", detail=False) if "failed" in name]

@@ -1,4 +1,4 @@
-"""Does `dfs://` do what fsspec asks of a file system? Its own tests, and ours. A cluster in memory."""
+"""Tests of `dfs://` on an in-process cluster: fsspec's conformance suites, and behavior specific to dfs."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class TestPipe(getattr(abstract, "AbstractPipeTests", Missing), DfsFixtures):
     pass
 
 
-# --- what is written ----------------------------------------------------------------------------------------------
+# --- writing --------------------------------------------------------------------------------------------------------
 
 
 def write_and_fail(file: Any, data: bytes | str) -> None:
@@ -91,7 +91,7 @@ def write_and_fail(file: Any, data: bytes | str) -> None:
     raise ZeroDivisionError
 
 
-WAYS = [  # modes and compressions
+MODES_AND_COMPRESSIONS = [
     ("wb", None),
     ("w", None),
     ("wb", "gzip"),
@@ -101,7 +101,7 @@ WAYS = [  # modes and compressions
 ]
 
 
-@pytest.mark.parametrize(("mode", "compression"), WAYS)
+@pytest.mark.parametrize(("mode", "compression"), MODES_AND_COMPRESSIONS)
 @pytest.mark.parametrize("size", [10, 3 << 20])
 def test_a_failed_block_leaves_no_file(
     fs: DfsFileSystem, options: dict[str, Any], mode: str, compression: str | None, size: int
@@ -115,8 +115,8 @@ def test_a_failed_block_leaves_no_file(
     assert not fs.exists("/failed")
 
 
-@pytest.mark.parametrize(("mode", "compression"), WAYS)
-def test_a_written_file_reads_as_what_it_is(
+@pytest.mark.parametrize(("mode", "compression"), MODES_AND_COMPRESSIONS)
+def test_written_data_reads_back_unchanged(
     fs: DfsFileSystem, options: dict[str, Any], mode: str, compression: str | None
 ) -> None:
     data: Any = os.urandom(2 << 20) if "b" in mode else "äöü\n" * 1000
@@ -133,7 +133,7 @@ def test_a_written_file_reads_as_what_it_is(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_the_mark_of_an_encoding_stands_at_the_start_of_a_file_only(
+def test_a_byte_order_mark_is_written_only_at_the_start(
     fs: DfsFileSystem, options: dict[str, Any], encoding: str, tmp_path: Path
 ) -> None:
     for mode in ("w", "a"):
@@ -146,7 +146,7 @@ def test_the_mark_of_an_encoding_stands_at_the_start_of_a_file_only(
     assert fs.cat(f"/{encoding}") == fs.cat(f"/{encoding}-2") == (tmp_path / "text").read_bytes()
 
 
-def test_an_error_that_is_being_handled_is_no_failed_block(fs: DfsFileSystem, options: dict[str, Any]) -> None:
+def test_a_file_written_in_an_exception_handler_is_committed(fs: DfsFileSystem, options: dict[str, Any]) -> None:
     try:
         raise KeyError
     except KeyError:
@@ -158,7 +158,7 @@ def test_an_error_that_is_being_handled_is_no_failed_block(fs: DfsFileSystem, op
     assert fs.cat("/handled") == b"12"
 
 
-def test_files_of_a_transaction_appear_at_its_end_or_never(fs: DfsFileSystem) -> None:
+def test_a_transaction_commits_all_files_or_none(fs: DfsFileSystem) -> None:
     with fs.transaction:
         for name, size in [("small", 10), ("large", 3 << 20)]:
             with fs.open(f"/together/{name}", "wb") as file:
@@ -174,7 +174,7 @@ def test_files_of_a_transaction_appear_at_its_end_or_never(fs: DfsFileSystem) ->
     assert not fs.exists("/together/other")
 
 
-def test_texts_of_a_transaction_are_stored_though_nobody_holds_them_any_more(fs: DfsFileSystem) -> None:
+def test_a_transaction_commits_garbage_collected_text_files(fs: DfsFileSystem) -> None:
     names = [f"/texts/{number}" for number in range(3)]
     with fs.transaction:
         for name in names:
@@ -183,7 +183,7 @@ def test_texts_of_a_transaction_are_stored_though_nobody_holds_them_any_more(fs:
     assert fs.cat(names) == {name: name.encode() for name in names}
 
 
-def test_a_file_that_failed_replaces_nothing_when_a_transaction_goes_on(fs: DfsFileSystem) -> None:
+def test_a_transaction_skips_a_file_whose_block_failed(fs: DfsFileSystem) -> None:
     fs.pipe("/kept", b"the only copy")
     with fs.transaction:
         for mode in ("wb", "ab"):
@@ -194,11 +194,9 @@ def test_a_file_that_failed_replaces_nothing_when_a_transaction_goes_on(fs: DfsF
     assert fs.exists("/beside")
 
 
-def test_what_is_written_after_a_transaction_that_failed_is_stored(
-    fs: DfsFileSystem, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_writes_after_a_failed_transaction_are_committed(fs: DfsFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     def complete(self: Transaction, commit: bool = True) -> None:
-        """Do as fsspec 2024.6."""
+        """Behave like fsspec 2024.6, which does not clean up after a failed commit."""
         while self.files:
             file = self.files.popleft()
             file.commit() if commit else file.discard()
@@ -215,7 +213,7 @@ def test_what_is_written_after_a_transaction_that_failed_is_stored(
     assert fs.cat("/after/other") == b"1"
 
 
-def test_contents_that_are_piped_in_a_transaction_wait_for_its_end(fs: DfsFileSystem) -> None:
+def test_pipe_is_deferred_in_a_transaction(fs: DfsFileSystem) -> None:
     fs.pipe({f"/piped/{name}": b"old" for name in "abc"})
 
     def pipe_all() -> None:
@@ -236,7 +234,7 @@ def test_contents_that_are_piped_in_a_transaction_wait_for_its_end(fs: DfsFileSy
     assert fs.cat("/piped/*") == {f"/piped/{name}": b"new" for name in "abc"}
 
 
-def test_local_files_that_are_put_in_a_transaction_wait_for_its_end(fs: DfsFileSystem, tmp_path: Path) -> None:
+def test_put_is_deferred_in_a_transaction(fs: DfsFileSystem, tmp_path: Path) -> None:
     contents = {"a": b"new", "b": bytes(3 << 20), "in/c": b""}
     (tmp_path / "in").mkdir()
     for name, content in contents.items():
@@ -263,7 +261,7 @@ def test_local_files_that_are_put_in_a_transaction_wait_for_its_end(fs: DfsFileS
     }
 
 
-def test_more_files_than_a_transaction_takes_are_put_all_the_same(
+def test_put_commits_immediately_beyond_the_transaction_limit(
     fs: DfsFileSystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dfs.fsspec.file_system.PACKED_FILES_MAX", 2)
@@ -278,8 +276,8 @@ def test_more_files_than_a_transaction_takes_are_put_all_the_same(
     assert fs.find("/single") == ["/single/0", "/single/1", "/single/2"]
 
 
-def test_a_link_is_not_moved_over_the_file_that_it_names(fs: DfsFileSystem) -> None:
-    """Nothing would be left but a link to itself."""
+def test_mv_refuses_to_replace_a_file_with_a_link_to_it(fs: DfsFileSystem) -> None:
+    """The move would leave only a link that points to itself."""
     fs.pipe("/linked/file", b"the only copy")
     fs.client.symlink("file", "/linked/link")
     with pytest.raises(InvalidArgument, match="same file"):
@@ -327,9 +325,7 @@ def test_a_forked_child_never_mixes_two_versions_of_a_file(fs: DfsFileSystem) ->
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_child_has_a_client_of_its_own_though_it_got_the_number_of_an_ancestor(
-    fs: DfsFileSystem, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_forked_child_gets_a_new_client_despite_pid_reuse(fs: DfsFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     fs.pipe("/forked", b"content")
     number = os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: number)
@@ -337,7 +333,7 @@ def test_a_forked_child_has_a_client_of_its_own_though_it_got_the_number_of_an_a
 
 
 class ClosingCompressor:
-    """Closes the file below it, as that of `zstandard` does."""
+    """A compressor that closes the underlying file, as the one in `zstandard` does."""
 
     def __init__(self, file: Any, mode: str) -> None:
         self.file = file
@@ -350,7 +346,7 @@ class ClosingCompressor:
         self.file.close()
 
 
-def test_a_compressor_that_closes_its_file_stores_no_half_one(
+def test_a_compressor_that_closes_its_file_commits_no_partial_data(
     fs: DfsFileSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(compr, "closing", ClosingCompressor)
@@ -359,7 +355,7 @@ def test_a_compressor_that_closes_its_file_stores_no_half_one(
     assert not fs.exists("/half")
 
 
-def test_text_whose_end_cannot_be_written_is_no_file(fs: DfsFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_text_file_is_discarded_if_the_final_flush_fails(fs: DfsFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(_: object) -> None:
         raise KeyboardInterrupt
 
@@ -371,10 +367,10 @@ def test_text_whose_end_cannot_be_written_is_no_file(fs: DfsFileSystem, monkeypa
     assert not fs.exists("/cut")
 
 
-# --- names --------------------------------------------------------------------------------------------------------
+# --- namespace ------------------------------------------------------------------------------------------------------
 
 
-def test_what_others_change_is_seen_at_once(fs: DfsFileSystem) -> None:
+def test_changes_by_other_clients_are_visible_immediately(fs: DfsFileSystem) -> None:
     fs.pipe("/seen/a", b"1")
     assert fs.ls("/seen", detail=False) == ["/seen/a"]
     key = fs.ukey("/seen/a")
@@ -384,14 +380,12 @@ def test_what_others_change_is_seen_at_once(fs: DfsFileSystem) -> None:
     assert fs.ukey("/seen/a") != key
 
 
-def test_a_link_in_a_circle_leads_to_nothing(fs: DfsFileSystem) -> None:
+def test_a_symbolic_link_loop_does_not_exist(fs: DfsFileSystem) -> None:
     fs.client.symlink("circle", "/circle")
     assert not any(ask("/circle") for ask in (fs.exists, fs.isfile, fs.isdir, fs.client.exists))
 
 
-def test_a_cached_log_is_fetched_again_when_records_were_appended(
-    fs: DfsFileSystem, options: dict[str, Any], tmp_path: Path
-) -> None:
+def test_a_record_append_invalidates_the_file_cache(fs: DfsFileSystem, options: dict[str, Any], tmp_path: Path) -> None:
     cache = {"cache_storage": str(tmp_path), "check_files": True, "skip_instance_cache": True}
     with fs.client.appender("/cached-log") as appender:
         for number in range(3):
@@ -400,7 +394,7 @@ def test_a_cached_log_is_fetched_again_when_records_were_appended(
                 assert file.read() == b"012"[: number + 1]
 
 
-def test_deleted_files_go_to_the_trash_unless_told_otherwise(fs: DfsFileSystem, options: dict[str, Any]) -> None:
+def test_rm_uses_the_trash_by_default(fs: DfsFileSystem, options: dict[str, Any]) -> None:
     def trashed() -> set[str]:
         return {entry.path for entry in fs.client.list_trash()}
 
@@ -418,7 +412,7 @@ def test_deleted_files_go_to_the_trash_unless_told_otherwise(fs: DfsFileSystem, 
         fs.rm("/trashed")
 
 
-def test_trees_move_and_are_copied_without_a_byte(fs: DfsFileSystem) -> None:
+def test_mv_and_cp_create_no_chunks(fs: DfsFileSystem) -> None:
     fs.pipe({"/from/x/1": b"1", "/from/2": b"2"})
     before = fs.client.cluster_status().space
     fs.cp("/from", "/to/copy", recursive=True)
@@ -430,7 +424,7 @@ def test_trees_move_and_are_copied_without_a_byte(fs: DfsFileSystem) -> None:
     assert fs.client.cluster_status().space.chunk_count == before.chunk_count
 
 
-def test_files_that_a_pattern_names_move_into_a_directory_and_never_over_each_other(fs: DfsFileSystem) -> None:
+def test_mv_moves_the_matches_of_a_pattern_into_a_directory(fs: DfsFileSystem) -> None:
     fs.pipe({f"/several/{name}": name.encode() for name in "abc"})
     fs.mv("/several/[ab]", "/moved")
     fs.mv("/several/*", "/moved")
@@ -438,8 +432,8 @@ def test_files_that_a_pattern_names_move_into_a_directory_and_never_over_each_ot
     assert fs.cat("/moved/*") == {f"/moved/{name}": name.encode() for name in "abc"}
 
 
-def test_no_moved_file_takes_the_place_of_another_one(fs: DfsFileSystem) -> None:
-    files = {f"/same/{folder}/x": folder.encode() for folder in "ab"}
+def test_mv_rejects_sources_with_the_same_target(fs: DfsFileSystem) -> None:
+    files = {f"/same/{directory}/x": directory.encode() for directory in "ab"}
     fs.pipe(files)
     fs.mkdir("/same/all")
     for sources in ("/same/[ab]/x", [*files]):
@@ -448,31 +442,31 @@ def test_no_moved_file_takes_the_place_of_another_one(fs: DfsFileSystem) -> None
     assert fs.cat([*files]) == files
 
 
-def test_one_file_is_removed_by_its_very_name(fs: DfsFileSystem) -> None:
+def test_rm_file_does_not_expand_patterns(fs: DfsFileSystem) -> None:
     fs.pipe({"/one/a?": b"1", "/one/ab": b"2", "/one/[b]": b"3", "/one/b": b"4"})
     fs.rm_file("/one/a?")
     fs.rm_file("/one/[b]")
     assert fs.ls("/one", detail=False) == ["/one/ab", "/one/b"]
 
 
-def test_a_file_of_that_very_name_is_meant_before_a_pattern(fs: DfsFileSystem) -> None:
-    """Programs as pyarrow remove what they found in a listing, by its name."""
-    fs.pipe({f"/very/{name}": name.encode() for name in ("a*", "ab", "ac", "[b]", "b")})
-    fs.rm("/very/a*")
-    fs.mv("/very/[b]", "/very/new")
-    assert fs.cat("/very/new") == b"[b]"
-    fs.rm(["/very/[b]", "/very/new"])
-    assert fs.ls("/very", detail=False) == ["/very/ab", "/very/ac"]
+def test_rm_and_mv_prefer_an_existing_name_to_a_pattern(fs: DfsFileSystem) -> None:
+    """Libraries such as pyarrow pass names from a listing to `rm`."""
+    fs.pipe({f"/exact/{name}": name.encode() for name in ("a*", "ab", "ac", "[b]", "b")})
+    fs.rm("/exact/a*")
+    fs.mv("/exact/[b]", "/exact/new")
+    assert fs.cat("/exact/new") == b"[b]"
+    fs.rm(["/exact/[b]", "/exact/new"])
+    assert fs.ls("/exact", detail=False) == ["/exact/ab", "/exact/ac"]
 
 
-def test_names_with_odd_characters_are_names(fs: DfsFileSystem) -> None:
+def test_names_may_contain_url_and_control_characters(fs: DfsFileSystem) -> None:
     names = ["a b", "a#b", "a%20b", "a?b=1", "ä", "a\nb", "a:b"]
     fs.pipe({f"/odd/{name}": name.encode() for name in names})
     assert fs.ls("/odd", detail=False) == sorted(f"/odd/{name}" for name in names)
     assert fs.cat_ranges([f"/odd/{name}" for name in names], 0, None) == [name.encode() for name in names]
 
 
-# --- other processes ----------------------------------------------------------------------------------------------
+# --- pickling, reading and uploads ----------------------------------------------------------------------------------
 
 
 def test_file_systems_and_open_files_may_be_pickled(fs: DfsFileSystem) -> None:
@@ -485,7 +479,7 @@ def test_file_systems_and_open_files_may_be_pickled(fs: DfsFileSystem) -> None:
             assert other.read() == b"3456789"
 
 
-def test_reads_of_every_kind_give_the_same_bytes(fs: DfsFileSystem) -> None:
+def test_all_read_methods_return_the_same_bytes(fs: DfsFileSystem) -> None:
     data = b"".join(f"line {number}\n".encode() for number in range(100_000))
     fs.pipe("/read", data)
     with fs.open("/read") as file:
@@ -508,7 +502,7 @@ def test_reads_of_every_kind_give_the_same_bytes(fs: DfsFileSystem) -> None:
     assert fs.tail("/read", 4) == data[-4:]
 
 
-def test_directories_are_stored_with_their_files_and_only_empty_ones_by_themselves(
+def test_put_sends_mkdir_only_for_empty_directories(
     fs: DfsFileSystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("a/b/one", "a/two", "c/three"):
@@ -528,7 +522,7 @@ def test_directories_are_stored_with_their_files_and_only_empty_ones_by_themselv
 
 @pytest.mark.parametrize("source", ["tree", "tree/", "link", "."])
 @pytest.mark.parametrize("target", ["/new", "/new/", "/there", "/there/", "/"])
-def test_a_tree_is_planned_as_fsspec_does(
+def test_the_fast_path_of_put_plans_the_same_pairs_as_fsspec(
     fs: DfsFileSystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, target: str
 ) -> None:
     (tmp_path / "tree/a b/c").mkdir(parents=True)
@@ -543,7 +537,7 @@ def test_a_tree_is_planned_as_fsspec_does(
     assert fast == planning.plan_put(fs, source, target, recursive=True, maxdepth=None)
 
 
-def test_a_tree_with_a_directory_that_cannot_be_read_is_not_stored_in_part(
+def test_put_uploads_nothing_if_a_directory_is_unreadable(
     fs: DfsFileSystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "tree/closed").mkdir(parents=True)
@@ -561,7 +555,7 @@ def test_a_tree_with_a_directory_that_cannot_be_read_is_not_stored_in_part(
     assert not fs.exists("/in-part")
 
 
-# --- path spelling and patterns -----------------------------------------------------------------------------------
+# --- path spelling and patterns -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("root", ["/spelled//k", "/spelled/./k", "dfs:////spelled/x/../k/"])
@@ -652,7 +646,7 @@ def test_listings_describe_symbolic_links(fs: DfsFileSystem) -> None:
     assert fs.lexists("/links/broken")
 
 
-# --- bad input ----------------------------------------------------------------------------------------------------
+# --- bad input ------------------------------------------------------------------------------------------------------
 
 
 def test_pipe_takes_any_buffer_but_no_text(fs: DfsFileSystem) -> None:
@@ -701,7 +695,7 @@ def test_a_misspelled_storage_option_warns_on_stderr() -> None:
     assert stderr == "dfs: ignoring the unknown storage option 'confg'; did you mean 'config'?\n"
 
 
-# --- local files --------------------------------------------------------------------------------------------------
+# --- local files ----------------------------------------------------------------------------------------------------
 
 
 def test_relative_local_names_start_at_the_working_directory(

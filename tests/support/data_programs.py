@@ -1,6 +1,6 @@
-"""Jobs of data programs, each done in the same way on local files and on `dfs://`.
+"""Jobs for data libraries. Each runs unchanged on local files and on `dfs://`.
 
-Importing this takes seconds: tests do so when they run, not when they are collected.
+Importing this module takes seconds, so tests import it when they run, not during collection.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ def pandas_csv_gz(root: str, options: Options) -> object:
     return pd.read_csv(f"{root}/table.csv.gz", storage_options=options or None)
 
 
-def pandas_csv_with_mark(root: str, options: Options) -> object:
-    for mode in ("w", "a"):  # as for Excel, with more rows added later
+def pandas_csv_with_bom(root: str, options: Options) -> object:
+    for mode in ("w", "a"):  # a CSV file for Excel, with rows appended later
         table().to_csv(
             f"{root}/mark.csv",
             index=False,
@@ -68,7 +68,7 @@ def pandas_csv_with_mark(root: str, options: Options) -> object:
 def pyarrow_dataset(root: str, options: Options) -> object:
     files, path = fsspec.core.url_to_fs(root, **options)
     given: Options = {"filesystem": files, "format": "parquet", "partitioning": ["city"]}
-    for _ in range(2):  # the second time it replaces what is there
+    for _ in range(2):  # the second run overwrites the first
         ds.write_dataset(pa.table(table()), path, existing_data_behavior="delete_matching", **given)
     found = ds.dataset(path, **given).to_table(filter=ds.field("city") == "Lima", columns=["day", "value"])
     with pq.ParquetFile(files.open(f"{path}/Oslo/part-0.parquet")) as one:
