@@ -131,9 +131,17 @@ def compressed_round_trip(fs: Any, path: Any, data: bytes, compression: str) -> 
     return result
 
 
-def get_into_stream(fs: Any, path: Any) -> bytes:
+def write_deferred(fs: Any, path: Any, data: bytes, ending: str) -> Any:
+    with fs.open(path, "wb", autocommit=False) as file:
+        file.write(data)
+    before = attempt(fs.cat_file, path)
+    getattr(file, ending)()
+    return before
+
+
+def get_into_stream(fs: Any, path: Any, keyword: str) -> bytes:
     stream = io.BytesIO()
-    fs.get_file(path, stream)
+    fs.get_file(path, **{"lpath": None, keyword: stream})
     return stream.getvalue()
 
 
@@ -352,6 +360,8 @@ class Generator:
         return Call("tree", (self.path("directory"),), options | {"first": False})
 
     def call_expand_path(self) -> Call:
+        if self.chance(0.2):
+            return Call("expand_path", (self.some(self.path),), self.recursion() | {"assume_literal": True})
         return Call("expand_path", (self.operand("pattern", "any", objects=True),), self.recursion())
 
     def call_invalidate_cache(self) -> Call:
@@ -425,7 +435,7 @@ class Generator:
     def call_cat_ranges(self) -> Call:
         files = self.some(lambda: self.path("file"))
         starts, ends = self.pick(0, None, [self.pick(0, 2) for _ in files]), self.pick(None, 5, [7] * len(files))
-        return Call("cat_ranges", (files, starts, ends), self.options(on_error=("raise", "return")))
+        return Call("cat_ranges", (files, starts, ends), self.options(on_error=("raise", "return"), max_gap=(None, 9)))
 
     def call_head(self) -> Call:
         return Call("head", (self.path("file"),), self.options(size=(0, 3, 10**6)))
@@ -463,6 +473,9 @@ class Generator:
 
     def call_open(self) -> Call:
         intended("fsspec-file-objects")
+        intended("fsspec-unclosed-files")
+        if self.chance(0.1) and (files := self.independent_files()):
+            return Call(write_deferred, (*files.popitem(), self.pick("commit", "discard")))
         if self.chance(0.1):
             return Call(compressed_round_trip, (self.path("new"), self.data(), self.pick("bz2", "xz")))
         if self.chance(0.4):
@@ -479,6 +492,7 @@ class Generator:
         options = self.options(block_size=(4096, 100_000))
         if self.chance(0.25):
             options["cache_type"] = self.pick("readahead", "none", "bytes", "blockcache")
+            options |= self.options(cache_options=({},))
         else:
             steps += [("readline", 4), ("read1", 0)]
         return Call(read_file, (self.path("file"), "rb", self.random.choices(steps, k=8)), options)
@@ -513,7 +527,7 @@ class Generator:
 
     def call_get_file(self) -> Call:
         if self.chance(0.3):
-            return Call(get_into_stream, (self.path("file"),))
+            return Call(get_into_stream, (self.path("file"), self.pick("lpath", "outfile")))
         return Call("get_file", (self.path("file"), self.local("new", "file", objects=True)))
 
     def call_put_file(self) -> Call:

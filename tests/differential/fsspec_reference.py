@@ -89,6 +89,11 @@ class Reference(LocalFileSystem):
                 self.makedirs(self._parent(target), exist_ok=True)
             Path(source).rename(target)
 
+    def cat_ranges(self, paths: list[str], starts: Any, ends: Any, max_gap: int | None = None, **options: Any) -> Any:
+        intended("fsspec-defaults")
+        del max_gap
+        return super().cat_ranges(paths, starts, ends, **options)
+
     def get_file(self, rpath: str, lpath: Any, **options: Any) -> None:
         """Download as fsspec's remote file systems do: create local parent directories, and report progress."""
         intended("fsspec-transfers")

@@ -725,6 +725,16 @@ def test_get_writes_into_a_pipe(fs: DfsFileSystem, tmp_path: Path, in_batch: boo
     assert stat.S_ISFIFO(pipe.stat().st_mode)
 
 
+@pytest.mark.parametrize("in_batch", [False, True])
+def test_get_writes_into_an_open_stream(fs: DfsFileSystem, tmp_path: Path, in_batch: bool) -> None:
+    fs.pipe({"/stream/a": b"content", "/stream/b": b""})
+    with (tmp_path / "log").open("ab", buffering=0) as log:
+        log.write(b"<")
+        fs.get(["/stream/a", "/stream/b"][: 1 + in_batch], [f"/dev/fd/{log.fileno()}", tmp_path / "b"][: 1 + in_batch])
+        log.write(b">")
+    assert (tmp_path / "log").read_bytes() == b"<content>"
+
+
 def test_names_keep_their_bytes_in_an_ascii_locale(fs: DfsFileSystem, options: dict[str, Any], tmp_path: Path) -> None:
     source = os.fsencode(tmp_path) + "/in/ä".encode()
     os.makedirs(source)  # noqa: PTH103
