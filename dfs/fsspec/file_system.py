@@ -341,14 +341,14 @@ class DfsFileSystem(AbstractFileSystem):
         recursive: bool = False,
         maxdepth: int | None = None,
         on_error: str | None = None,
-        **_: Any,
+        **options: Any,
     ) -> None:
         """Copy files and directories. The copies share the chunks of the originals, so no data is transferred."""
         if recursive and maxdepth is None and self._copy_directory(path1, path2):
             return
         for source, target in plan_copy(self, path1, path2, recursive=recursive, maxdepth=maxdepth):
             try:
-                self.cp_file(source, target)
+                self.cp_file(source, target, **options)
             except OSError as error:
                 is_strict = on_error == "raise" or (on_error is None and not recursive)
                 if is_strict or (not isinstance(error, FileNotFoundError) and self.exists(source)):
@@ -442,17 +442,13 @@ class DfsFileSystem(AbstractFileSystem):
             first, last, _step = slice(start, end).indices(file.size)
             return file.read_at(first, max(0, last - first))
 
-    def cat(
-        self,
-        path: Any,
-        recursive: bool = False,
-        on_error: str = "raise",
-        start: int | None = None,
-        end: int | None = None,
-        **options: Any,
-    ) -> Any:
-        """Return the content of a file, or a dictionary of contents by path. Small files are read in batches."""
-        named = self.expand_path(path, recursive=recursive, **options)
+    def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **_: Any) -> Any:
+        """Return the content of a file, or a dictionary of contents by path. Small files are read in batches.
+
+        The keywords `start` and `end` select a byte range, as in `cat_file`.
+        """
+        start, end = _.pop("start", None), _.pop("end", None)
+        named = self.expand_path(path, recursive=recursive, **_)
         if isinstance(path, str | os.PathLike) and named == [self._strip_protocol(path)]:
             return self.cat_file(path, start, end)
         contents: Iterable[tuple[str, bytes | DfsError]]
