@@ -152,7 +152,7 @@ async def put(filled: Filled) -> int:
 async def repair(filled: Filled) -> int:
     """Lose a server, and copy until every chunk has its goal again."""
     trio, lost, rest = filled.trio, filled.servers[0], filled.servers[1:]
-    duty = trio.leader.healing_duties()[0]
+    duty = trio.leader.healing_tasks()[0]
     for _ in range(15):  # until it counts as lost
         trio.clock.advance(1)
         for server in rest:

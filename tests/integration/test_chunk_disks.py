@@ -184,7 +184,7 @@ def test_a_copy_older_than_the_last_records_does_not_end_their_file(
     def is_refused() -> bool:
         asked = cluster.run_cli("admin", "seal", "/log")
         assert asked.returncode, asked.stdout
-        return b"c2 has a copy of it that may lack the last records" in asked.stderr
+        return b"the disk of c2 was copied and may lack the last records" in asked.stderr
 
     for _ in range(2):  # it stays a copy after a restart
         cluster.start("c2")

@@ -30,7 +30,7 @@ def test_a_clock_that_differs_from_the_others_costs_a_client_nothing(tmp_path: P
     clock = SetClock()
     with MemoryCluster(tmp_path, clock=clock) as cluster, cluster.client() as client:
         for node in ("m2", "m3"):
-            cluster.master("m1").service.leadership.clock.note(node, SYSTEM_CLOCK.wall_ms())
+            cluster.master("m1").service.leadership.clock.record(node, SYSTEM_CLOCK.wall_ms())
         client.make_directory("/d")
         for days in (2, -2):
             clock.ahead_s = days * 86400.0

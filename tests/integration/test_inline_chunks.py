@@ -14,7 +14,7 @@ from dfs.errors import ChunkCorrupt, InvalidArgument
 from dfs.feature_level import LEVEL_FIRST
 from dfs.ids import ServerId
 from dfs.master import chunk_locator, inline
-from dfs.master.inline import InlineChunks, InlineDuty
+from dfs.master.inline import InlineChunks, InlineTask
 from dfs.master.reports import Reports
 from dfs.master.state import inline as table
 from dfs.master.state.commands import ReplicaChange
@@ -194,9 +194,9 @@ def test_the_oldest_ones_go_to_servers_when_they_are_many(
     for number in range(10):
         put(client, f"/{number}", SMALL + bytes([number]))
     monkeypatch.setattr(inline, "KEPT_MAX", 4 * (len(SMALL) + 1 + table.OVERHEAD))
-    monkeypatch.setattr(inline, "MOVED_AT_ONCE", 3)
+    monkeypatch.setattr(inline, "MOVE_BATCH", 3)
     master = cluster.master("m1")
-    cluster.run(InlineDuty(master.service.inline, master.state).run_once())
+    cluster.run(InlineTask(master.service.inline, master.state).run_once())
     assert (held(cluster), stored_count(cluster)) == (4, 18)
     assert [len(client.inspection.survey(f"/{number}").__next__().chunks[0].replicas) for number in (0, 9)] == [3, 0]
     for number in range(10):

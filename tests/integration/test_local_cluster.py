@@ -142,7 +142,7 @@ def test_a_master_does_not_start_empty_in_a_folder_that_something_else_uses(conf
     (folder / "journal").write_text("of another version")
     cluster = LocalCluster(config)
     try:
-        with pytest.raises(DfsError, match=r"m1 ended[^\n]*holds 'journal' and no state"):
+        with pytest.raises(DfsError, match=r"m1 ended[^\n]*contains 'journal' but no state"):
             cluster.up(wait_s=30)
     finally:
         cluster.down()

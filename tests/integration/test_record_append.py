@@ -34,7 +34,7 @@ from dfs.ids import ChunkHandle
 from dfs.master.chunk_report import Verdict
 from dfs.master.state.commands import PutServer, SetServerMode
 from dfs.master.state.tails import TailRecord
-from dfs.master.tails import TailCoordinator, TailDuty
+from dfs.master.tails import TailCoordinator, TailTask
 from dfs.net.messages import Message, OpenTail, OpenTailReply
 from dfs.net.parts import NewAttributes, ReplicaReport
 from dfs.testing.cluster import ClusterUnderTest, wait_until
@@ -402,7 +402,7 @@ def test_a_record_in_doubt_never_reaches_another_file(
         raise ConnectionFailed("the answer was lost")
 
     monkeypatch.setattr(Appender, "_attempt", losing)
-    with pytest.raises(Conflict, match=r"another file.*may be in the file or not") as refusal:
+    with pytest.raises(Conflict, match=r"was replaced.*may be in the file or not") as refusal:
         client.append_record("/log", b"once")
     assert refusal.value.may_have_happened
     assert (content(client, "/log.1"), content(client)) == (b"once", b"of the new file")
@@ -532,7 +532,7 @@ def test_another_server_at_the_address_does_not_speak_for_one_that_may_have_a_ta
     other = next(server for server in cluster.chunk_servers if server.store.server_id not in tail.servers)
     put_at = cluster.masters[0].service.leadership
     cluster.run(put_at.propose_or_raise(PutServer(away.store.server_id, away.name, other.address, "")))
-    with pytest.raises(Conflict, match=rf"may still.*{away.name} \({other.address}\).*another server"):
+    with pytest.raises(Conflict, match=rf"may still.*{away.name} \({other.address}\).*a different server"):
         client.servers.end_tail("/log", gives_up=True)
     cluster.run(put_at.propose_or_raise(PutServer(away.store.server_id, away.name, away.address, "")))
     assert client.servers.end_tail("/log", gives_up=True).outcome == "sealed"
@@ -566,10 +566,10 @@ def test_an_imported_tail_is_sealed_where_its_replica_was_moved_after_the_export
         server_of(cluster, position).service.tails.drop(tail.handle)
     elsewhere = next(server for server in cluster.chunk_servers if server.store.server_id not in tail.servers)
     put(elsewhere.store, b"one", tail.handle)
-    with pytest.raises(Conflict, match="cannot be sealed"):
+    with pytest.raises(Conflict, match="cannot seal the records"):
         client.servers.end_tail("/log")  # it cannot be that tail's: no export was imported
     cluster.run(_born_now(cluster))
-    cluster.run(TailDuty(service.tails, state, service.leadership).run_once())
+    cluster.run(TailTask(service.tails, state, service.leadership).run_once())
     assert state.tails.at("/log") is None
     chunk = state.chunk(tail.handle)
     assert chunk is not None
@@ -607,7 +607,7 @@ def test_a_tail_leaves_a_server_that_is_being_drained(cluster: MemoryCluster, cl
     assert service.tails.due() == []
     cluster.run(service.leadership.propose_or_raise(SetServerMode(before.servers[2], True, 0)))
     assert [tail for tail, _ in service.tails.due()] == [before]
-    cluster.run(TailDuty(service.tails, state, service.leadership).run_once())
+    cluster.run(TailTask(service.tails, state, service.leadership).run_once())
     assert state.tails.at("/log") is None
     client.append_record("/log", b"two")
     assert before.servers[2] not in tail_of(cluster).servers
@@ -620,9 +620,9 @@ def test_a_replica_made_of_a_tail_is_no_orphan_before_its_commit(cluster: Memory
     tail = tail_of(cluster)
     late_ms = state.clock_ms + 10 * state.orphan_grace_ms
     cluster.run(_applied(cluster, late_ms))
-    assert reports._judge(tail.servers[0], ReplicaReport(tail.handle, 3, 7)) is Verdict.YOUNG
+    assert reports._classify(tail.servers[0], ReplicaReport(tail.handle, 3, 7)) is Verdict.YOUNG
     other = ChunkHandle(b"?" * 10 + tail.handle[10:])
-    assert reports._judge(tail.servers[0], ReplicaReport(other, 3, 7)) is Verdict.ORPHAN
+    assert reports._classify(tail.servers[0], ReplicaReport(other, 3, 7)) is Verdict.ORPHAN
 
 
 async def _applied(cluster: MemoryCluster, now_ms: int) -> None:

@@ -291,7 +291,7 @@ def test_a_drained_server_is_safe_to_power_off(patient: Patient) -> None:
     assert too_few.returncode == 0, too_few.stderr
     refusal = patient.cluster.run_cli("admin", "decommission", "c4")
     assert refusal.returncode == 1
-    assert b"3 are left that can take chunks, and chunks want 4 replicas each" in refusal.stderr
+    assert b"chunks need 4 replicas, but only 3 of the other servers" in refusal.stderr
     again = patient.cluster.run_cli("setrep", "3", "/large0")
     assert again.returncode == 0, again.stderr
 

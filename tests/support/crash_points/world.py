@@ -24,10 +24,10 @@ from dfs.client import DfsClient, filesystem
 from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import ConnectionFailed, DfsError
-from dfs.master.duties import Duty, all_duties
 from dfs.master.raft_state import MasterState
-from dfs.master.tails import TailDuty
-from dfs.master.writers import WritersDuty
+from dfs.master.tails import TailTask
+from dfs.master.tasks import BackgroundTask, all_tasks
+from dfs.master.writers import WritersTask
 from dfs.net.blocking import Channel
 from dfs.net.messages import Message
 from dfs.net.parts import Kind, ScrubStatus
@@ -266,8 +266,8 @@ class CrashWorld:
 
     def _sweep(self) -> None:
         master = self.leader
-        duties: list[Duty] = [
-            *all_duties(
+        duties: list[BackgroundTask] = [
+            *all_tasks(
                 config=self.cluster.config,
                 state=master.state,
                 view=master.service.view,
@@ -275,8 +275,8 @@ class CrashWorld:
                 leadership=master.service.leadership,
                 clock=self.clock,
             ),
-            TailDuty(master.service.tails, master.state, master.service.leadership),
-            WritersDuty(master.service.writers, master.state, master.service.reports, master.service.leadership),
+            TailTask(master.service.tails, master.state, master.service.leadership),
+            WritersTask(master.service.writers, master.state, master.service.reports, master.service.leadership),
         ]
         keepers = [_Keeper(self.cluster, server, self.clock) for server in self.cluster.chunk_servers]
         for keeper in keepers:

@@ -11,7 +11,7 @@ import pytest
 
 from dfs.errors import AlreadyExists, StorageCorrupt
 from dfs.ids import ChunkHandle, ServerId, SessionId, new_chunk_handle
-from dfs.master.chunk_report import Verdict, judge
+from dfs.master.chunk_report import Verdict, classify
 from dfs.master.export import check_empty, export_lines, import_pieces, install, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
@@ -72,7 +72,7 @@ def test_chunk_written_after_export_is_foreign_not_orphan(
 
     def verdict(allocated_ms: int) -> Verdict:
         handle = new_chunk_handle(allocated_ms)
-        return judge(
+        return classify(
             ReplicaReport(handle, 10, 5),
             server,
             other.chunk(handle),
@@ -99,7 +99,7 @@ def test_foreign_chunk_stays_foreign_after_second_import(state: MasterState) -> 
     second = load_export(exported(first), "file")
     report = ReplicaReport(new_chunk_handle(stored_ms), 10, 5)
     for known in (first, second):
-        found = judge(report, server, None, is_garbage=False, born_ms=known.born_ms, horizon_ms=known.horizon_ms)
+        found = classify(report, server, None, is_garbage=False, born_ms=known.born_ms, horizon_ms=known.horizon_ms)
         assert found is Verdict.FOREIGN
 
 
@@ -152,12 +152,12 @@ def test_missing_added_and_swapped_lines_are_refused(state: MasterState) -> None
     ):
         with pytest.raises(StorageCorrupt, match="nothing was changed"):
             load_export(wrong, "file")
-    with pytest.raises(StorageCorrupt, match="line 1 of the export is damaged or not of one"):
+    with pytest.raises(StorageCorrupt, match="line 1 of the export is invalid"):
         load_export([b"hello\n"], "file")
     number = next(number for number, line in enumerate(lines) if json.loads(line).get("extents"))
     record = json.loads(lines[number])
     record["extents"][0][1] = 1 << 40
-    with pytest.raises(StorageCorrupt, match=f"line {number + 1} of the export is damaged or not of one"):
+    with pytest.raises(StorageCorrupt, match=f"line {number + 1} of the export is invalid"):
         load_export([*lines[:number], json.dumps(record).encode() + b"\n", *lines[number + 1 :]], "file")
 
 
@@ -184,7 +184,7 @@ def test_import_gives_all_masters_identical_checkpoints(state: MasterState, tmp_
 def test_import_refuses_data_directory_in_use(state: MasterState, tmp_path: Path) -> None:
     install(state, tmp_path / "m1", "m1")
     before = sorted(tmp_path.rglob("*"))
-    with pytest.raises(AlreadyExists, match="move every data_dir of theirs away first"):
+    with pytest.raises(AlreadyExists, match="move their data directories elsewhere"):
         install(state, tmp_path / "m1", "m1")
     assert sorted(tmp_path.rglob("*")) == before
 
