@@ -60,6 +60,7 @@ class _OpenFile:
         "is_appending",
         "is_direct",
         "is_emptied",
+        "is_flush_deferred",
         "is_writable",
         "losses_told",
         "mark",
@@ -76,6 +77,7 @@ class _OpenFile:
         self.is_appending = bool(flags & os.O_APPEND)
         self.is_direct = bool(flags & os.O_DIRECT)  # the kernel keeps no pages for it
         self.is_emptied = bool(flags & os.O_TRUNC)  # and no descriptor was closed since
+        self.is_flush_deferred = False  # the last FLUSH left a truncation uncommitted
         self.losses_told = len(content.losses)
 
     def commit(self) -> None:
@@ -476,6 +478,8 @@ class OpenFiles:
         if file is not None:
             if self._is_async and file.content.needs_commit:  # files that are closed together share a log entry
                 time.sleep(TOGETHER_S - time.monotonic() % TOGETHER_S)
+            if file.is_flush_deferred and file.content.user_count > 1:  # the remaining descriptor was another handle's
+                file.content.commit_quietly()
             self._leave(file.node, file.content)
             self._notes.records.drop([file.place])
         return ()
@@ -575,7 +579,8 @@ class OpenFiles:
         if not file.is_writable:  # what others wrote is theirs, and so are their errors
             return ()
         is_first, file.is_emptied = file.is_emptied, False
-        if is_first and not file.content.has_bytes and has_descriptor(header.pid, file.node.name):
+        file.is_flush_deferred = is_first and not file.content.has_bytes and has_descriptor(header.pid, file.node.name)
+        if file.is_flush_deferred:
             return ()
         if not self._is_async or file.content.has_failed:  # else the release commits, for which nobody waits
             file.commit()

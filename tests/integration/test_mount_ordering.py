@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 import dfs.mount.content
+import dfs.mount.open_files
 from dfs import acl, errors
 from dfs.client import DfsClient
 from dfs.mount import protocol as k
@@ -236,6 +237,16 @@ def test_a_truncation_alone_is_committed_by_the_timer(here: Machine, name: str) 
     node = here.put(name, OLD)
     here.open(node, os.O_WRONLY | os.O_TRUNC)
     assert here.folder._nodes[node].content.is_due(time.monotonic() + COMMIT_AFTER_S)
+
+
+def test_a_truncation_is_committed_when_its_handle_is_released(
+    here: Machine, other: DfsClient, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dfs.mount.open_files, "has_descriptor", lambda *_: True)
+    node = here.put(name, OLD)
+    here.open(node, os.O_RDONLY)
+    here.close(here.open(node, os.O_RDWR | os.O_TRUNC))
+    assert other.read_file(f"/{name}")[1] == b""
 
 
 def test_a_second_truncation_removes_what_was_written_after_the_first(
