@@ -229,10 +229,11 @@ class DfsFileSystem(AbstractFileSystem):
             matches = self.glob(pattern, maxdepth)
             found.update(matches)
             if recursive and maxdepth != 1:
-                if not matches:
+                depth = maxdepth and maxdepth - 1  # the pattern itself accounts for one level
+                below = [path for match in matches for path in self.find(match, depth, withdirs=True)]
+                if not below:
                     raise NotFound(f"no file or directory matches {name!r}").about(name)
-                for match in matches:  # the pattern itself accounts for one level
-                    found.update(self.find(match, maxdepth and maxdepth - 1, withdirs=True))
+                found.update(below)
         if not found:
             raise NotFound(f"no file or directory matches {path!r}").about(*names[:1])
         return sorted(found)
@@ -349,9 +350,8 @@ class DfsFileSystem(AbstractFileSystem):
         for source, target in plan_copy(self, path1, path2, recursive=recursive, maxdepth=maxdepth):
             try:
                 self.cp_file(source, target, **options)
-            except OSError as error:
-                is_strict = on_error == "raise" or (on_error is None and not recursive)
-                if is_strict or (not isinstance(error, FileNotFoundError) and self.exists(source)):
+            except FileNotFoundError:
+                if on_error == "raise" or (on_error is None and not recursive):
                     raise
 
     def _copy_directory(self, path1: Any, path2: Any) -> bool:
@@ -376,7 +376,10 @@ class DfsFileSystem(AbstractFileSystem):
         """Copy one file without transferring data. For a directory, create an empty one."""
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         self._make_parent(target)
-        if self.isdir(source):
+        status = self._status(source)
+        if status is None:
+            raise NotFound(f"{source!r} does not exist").about(source)
+        if status.kind is Kind.DIRECTORY:
             self.client.make_directory(target, parents=True)
         else:
             self.client.copy(source, target, overwrite=True)

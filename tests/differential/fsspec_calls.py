@@ -174,7 +174,8 @@ def use_mapper(fs: Any, root: Any, steps: list[tuple[Any, ...]], **options: Any)
     mapper = fs.get_mapper(root, **options)
     results = []
     for method, *arguments in steps:
-        results.append(attempt(getattr(mapper, method), *arguments))
+        result = attempt(getattr(mapper, method), *arguments)
+        results.append(bool(result) if method == "setitems" and intended("fsspec-partial-failure") else result)
     return [*results, sorted(mapper), len(mapper)]
 
 

@@ -192,10 +192,25 @@ def errors_agree(call: Call, expected: Any, found: Any) -> bool:
     return any({expected.kind, found.kind} <= group for group in groups) and intended("fsspec-error-types")
 
 
-def stopped_at_broken_link(error: Exception | None) -> bool:
-    if not isinstance(error, FileExistsError) or not error.filename:
+def has_broken_link(*candidates: Path) -> bool:
+    return any(os.path.lexists(path) and not os.path.exists(path) for path in candidates)  # noqa: PTH110
+
+
+def only_dfs_may_succeed(call: Call, expected_error: Exception | None, *, auto_mkdir: bool) -> bool:
+    """Return whether an intended difference explains why the reference skipped a write that dfs performed."""
+    if call.name in READ_ONLY or call.name in ("rm", "delete", "rm_file", "rmdir"):
         return False
-    return Path(error.filename).is_symlink() and not os.path.exists(error.filename)  # noqa: PTH110
+    operands = [one for argument in call.arguments for one in (argument if isinstance(argument, list) else [argument])]
+    suspects = [parent for one in operands if isinstance(one, Remote) for parent in Path(one.canonical).parents]
+    if isinstance(expected_error, OSError):
+        for name in filter(None, (expected_error.filename, expected_error.filename2)):
+            suspects += [Path(name), *Path(name).parents]
+    if (expected_error or call.name in ("copy", "cp")) and has_broken_link(*suspects):
+        return intended("fsspec-broken-links")
+    method = call.arguments[0] if call.name == "transfer_with_progress" else call.name
+    is_tree_upload = method in ("put", "upload") and call.options.get("recursive")
+    is_missing_parent = isinstance(expected_error, FileNotFoundError) and expected_error.errno and not auto_mkdir
+    return bool(is_tree_upload and is_missing_parent) and intended("fsspec-transfers")
 
 
 def files_of(trees: tuple[Tree, ...]) -> list[Tree]:
@@ -225,7 +240,7 @@ def test_generated_calls_match_the_local_file_system(seed: int, options: dict[st
         (expected, expected_error), (found, error) = reference.run(call), subject.run(call)
         context = f"SEED={seed}, step {step}: {call}\nreference error: {expected_error!r}\ndfs error: {error!r}"
         context = f"{context}\ntree: {summary(before)}".replace(str(tmp_path).lstrip("/"), "TMP")
-        if stopped_at_broken_link(expected_error) and not error and intended("fsspec-broken-links"):
+        if not error and only_dfs_may_succeed(call, expected_error, auto_mkdir=auto_mkdir):
             remaining = 0
             continue
         assert found == expected or errors_agree(call, expected, found), context
