@@ -7,6 +7,7 @@ import stat
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
@@ -16,6 +17,8 @@ from dfs.net.messages import LOCATE_FILES_MAX, ListDirectoriesReply
 from dfs.net.parts import FileStatus, Kind, ListedDirectory
 from dfs.sync.attributes import Attributes
 from dfs.sync.plan import DIRECTORY, SPECIAL_SIZE, TIME_MS_MIN, Entry, Listing, Rows, Type, special_entry
+
+SUBTREE_ENTRIES_MAX: Final = 20_000  # the largest subtree whose attributes are read in one walk
 
 
 class RemoteTree:
@@ -110,3 +113,36 @@ def remote_entry(status: FileStatus) -> Entry:
 
 def remote_attributes(status: FileStatus) -> Attributes:
     return Attributes(status.mode, status.uid, status.gid, status.mtime_us)
+
+
+class RemoteAttributes:
+    """List the attributes in a cluster directory by relative path.
+
+    A small subtree is read in one walk and cached, which saves a request per directory when the caller goes depth
+    first. Larger ones are not, since the caller may exclude most of them.
+    """
+
+    def __init__(self, client: DfsClient, root: str) -> None:
+        self._client = client
+        self._root = root
+        self._small_subtrees: set[str] = set()
+        self._cached: dict[str, dict[str, Attributes]] = {}
+
+    def __call__(self, path: str) -> dict[str, Attributes]:
+        directory = paths.join(self._root, path) if path else self._root
+        if directory in self._small_subtrees:
+            self._small_subtrees.remove(directory)
+            cached: dict[str, dict[str, Attributes]] = {directory: {}}
+            for child, status in self._client.walk(directory):
+                cached.setdefault(paths.parent(child), {})[paths.basename(child)] = remote_attributes(status)
+                if status.kind is Kind.DIRECTORY:
+                    cached[child] = {}
+            self._cached = cached
+        if directory in self._cached:
+            return self._cached.pop(directory)
+        found = {}
+        for status in self._client.list(directory):
+            found[status.path] = remote_attributes(status)
+            if status.directory_count and status.directory_count + status.file_count <= SUBTREE_ENTRIES_MAX:
+                self._small_subtrees.add(paths.join(directory, status.path))
+        return found

@@ -298,6 +298,23 @@ def test_directory_with_only_skipped_entries_is_created(run: Sync, client: DfsCl
     assert [path for path, _ in client.walk("/s")] == ["/s/run"]
 
 
+@pytest.mark.parametrize(("subtree_max", "listed"), [(100, 1), (5, 2), (0, 8)])
+def test_attributes_of_small_subtrees_are_read_in_one_walk(
+    run: Sync, client: DfsClient, monkeypatch: pytest.MonkeyPatch, subtree_max: int, listed: int
+) -> None:
+    files = [f"s/top/{name}/deep/file" for name in "abc"]
+    write(*files)
+    run("-a s dfs:/s")
+    for name in files:
+        Path(name).chmod(0o400)
+    calls, list_directory = [], client.list
+    monkeypatch.setattr(remote_tree, "SUBTREE_ENTRIES_MAX", subtree_max)
+    monkeypatch.setattr(client, "list", lambda path: calls.append(path) or list_directory(path))
+    run("-a s dfs:/s")
+    assert [stat.S_IMODE(client.stat(name).mode) for name in files] == [0o400] * 3
+    assert len(calls) == listed
+
+
 def test_h_is_help_only_without_operands(run: Sync, client: DfsClient) -> None:
     write("s/file")
     assert run("-h").stdout.startswith("Usage:")

@@ -34,7 +34,7 @@ from dfs.sync.local_tree import (
     set_local_attributes,
 )
 from dfs.sync.plan import NOTHING, TIME_MS_MIN, Act, Entry, Listing, Protection, Step, Type, Wanted, plan_tree
-from dfs.sync.remote_tree import RemoteTree, list_directory, remote_attributes
+from dfs.sync.remote_tree import RemoteAttributes, RemoteTree, list_directory, remote_attributes
 
 BULK_FILES_MIN: Final = 100  # fewer small files are downloaded one by one instead of locating the whole tree
 _SPECIAL_TYPES: Final = {Type.PIPE: stat.S_IFIFO, Type.SOCKET: stat.S_IFSOCK}
@@ -253,16 +253,13 @@ class Direction(abc.ABC):
                 return
             raise
         local = partial(self._list_attributes, lambda path: list_local_attributes(self.local / path))
-        remote = partial(self._list_attributes, self._list_remote_attributes)
+        remote = partial(self._list_attributes, RemoteAttributes(self.client, self.remote))
         sides = ((local_root, remote_root), local, remote) if is_upload else ((remote_root, local_root), remote, local)
         for update in plan_attributes(*sides, self.options.preserve, self.wanted.rules):
             if update.changes != NewAttributes(mtime_us=update.changes.mtime_us):  # a time alone is not worth a line
                 self._print("attrs", update.path, is_directory=update.is_directory)
             if not self.options.is_dry:
                 yield partial(self._update, update)
-
-    def _list_remote_attributes(self, path: str) -> dict[str, Attributes]:
-        return {status.path: remote_attributes(status) for status in self.client.list(self.remote_path(path))}
 
     def _list_attributes(self, lister: ListAttributes, path: str) -> Mapping[str, Attributes]:
         try:
