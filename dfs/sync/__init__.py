@@ -1,1 +1,1 @@
-"""Keep two trees alike, of which one is local and one is in the cluster: what differs, and how to go on."""
+"""Synchronize a local directory tree and a tree in the cluster: filters, listings, plans and resumable transfers."""

@@ -1,7 +1,7 @@
-"""Large files part by part, so that an interrupted transfer goes on where it stopped.
+"""Content comparison and resumable transfers of large files.
 
-The parts gather in a file beside the target, whose name says what they are parts of; the last step gives it the
-target's name. What an earlier run left is compared with its source before that.
+The data accumulates in a partial file next to the target, which is renamed when it is complete. A partial file from an
+earlier run is verified before it is published.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ def _local_checksum(path: Path) -> str:
     return f"{crc:08x}"
 
 
-class SparseEnd:
-    """The end of a file that is open for appending: pieces of zeros become holes there, and take no space."""
+class SparseAppender:
+    """A writer for a file opened for appending that turns all-zero pieces into holes."""
 
     def __init__(self, file: io.FileIO) -> None:
         self._file = file
@@ -69,32 +69,34 @@ class SparseEnd:
         return len(piece)
 
 
-def store_large(
+def upload_large(
     client: DfsClient, source: Path, target: str, entry: Entry, progress: Progress, part_size: int
 ) -> FileStatus:
-    """Store a local file that was listed as `entry`; raise `Conflict` when it changed since then."""
-    waiting = paths.join(paths.parent(target), part_name(paths.basename(target), entry))
+    """Upload a local file in parts; raise `Conflict` if it no longer matches `entry`."""
+    partial_file = paths.join(paths.parent(target), part_name(paths.basename(target), entry))
     status: FileStatus | None = None
     with contextlib.suppress(NotFound):
-        status = client.stat(waiting)
-    if status is not None and (status.size > entry.size or not has_same_content(client, waiting, source, status.size)):
-        client.delete(waiting, skip_trash=True)
+        status = client.stat(partial_file)
+    if status is not None and (
+        status.size > entry.size or not has_same_content(client, partial_file, source, status.size)
+    ):
+        client.delete(partial_file, skip_trash=True)
         status = None
     while status is None or status.size < entry.size:
         _check_unchanged(source, entry)
         offset = 0 if status is None else status.size
         part = cast(BinaryIO, FileRange(source, offset, min(part_size, entry.size - offset)))
         if status is None:
-            attributes = replace(attributes_of(source.stat()), mtime_us=None)  # that tells whether it is given up
-            status = client.put(part, waiting, parents=True, attributes=attributes, progress=progress)
-        else:  # another program that stores the same parts is noticed by the version
-            status = client.write_at(waiting, offset, part, version=status.version, progress=progress)
+            attributes = replace(attributes_of(source.stat()), mtime_us=None)  # expiry uses the upload time
+            status = client.put(part, partial_file, parents=True, attributes=attributes, progress=progress)
+        else:  # the version check detects a concurrent upload of the same file
+            status = client.write_at(partial_file, offset, part, version=status.version, progress=progress)
     _check_unchanged(source, entry)
-    with contextlib.suppress(NotFound):  # a file that is replaced keeps them, as with `put`
+    with contextlib.suppress(NotFound):  # a replaced file keeps its extended attributes, as with `put`
         for name in client.listxattr(target):
-            client.setxattr(waiting, name, client.getxattr(target, name))
-    client.touch(waiting, mtime_ms=entry.time_ms)
-    return client.rename(waiting, target, overwrite=True)
+            client.setxattr(partial_file, name, client.getxattr(target, name))
+    client.touch(partial_file, mtime_ms=entry.time_ms)
+    return client.rename(partial_file, target, overwrite=True)
 
 
 def download_part_name(name: str, status: FileStatus) -> str:
@@ -102,48 +104,50 @@ def download_part_name(name: str, status: FileStatus) -> str:
     return part_name(name, remote_entry(status), f"{status.inode} {status.version}")
 
 
-def fetch_large(client: DfsClient, path: str, target: Path, progress: Progress) -> FileStatus:
+def download_large(client: DfsClient, path: str, target: Path, progress: Progress) -> FileStatus:
     """Download a file and return its status; raise `Conflict` if it is replaced meanwhile.
 
     The name of the partial file ties it to one version of the source, so a resumed download never mixes two versions.
     The checksum only detects local damage, such as blocks that a crash left unwritten.
     """
     status = client.stat(path)
-    waiting = target.with_name(download_part_name(target.name, status))
+    partial_file = target.with_name(download_part_name(target.name, status))
     mode = status.mode & 0o666 | 0o600 if status.mode else 0o666  # the partial copy of a private file is private
     try:
-        with io.FileIO(waiting, "ab", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW, mode)) as file:
+        with io.FileIO(
+            partial_file, "ab", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW, mode)
+        ) as file:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if not has_name(file.fileno(), waiting):  # the previous lock holder completed the file and renamed it
+            if not has_name(file.fileno(), partial_file):  # the previous lock holder completed the file and renamed it
                 raise BlockingIOError
             offset = min(os.fstat(file.fileno()).st_size, status.size)
-            end = cast(BinaryIO, SparseEnd(file))
+            end = cast(BinaryIO, SparseAppender(file))
             read = client.get(path, end, offset=offset, length=status.size - offset, progress=progress)
             if (read.inode, read.version) != (status.inode, status.version) or read.size < status.size:
-                waiting.unlink()
+                partial_file.unlink()
                 raise Conflict(f"{path!r} changed during the download; run the sync again")
-            if not offset or client.checksum(path).value == _local_checksum(waiting):
-                settle(waiting)
+            if not offset or client.checksum(path).value == _local_checksum(partial_file):
+                settle(partial_file)
                 take_over(file.fileno(), target)
-                set_local(waiting, read)
-                waiting.replace(target)
+                set_local(partial_file, read)
+                partial_file.replace(target)
                 return status
-            waiting.unlink()
+            partial_file.unlink()
     except BlockingIOError:
         raise Conflict(f"another process is downloading {path!r} to the same path") from None
     except DfsError:
         raise
     except OSError as error:
         raise local_error(error, "write", target) from None
-    return fetch_large(client, path, target, progress)
+    return download_large(client, path, target, progress)
 
 
 def _check_unchanged(source: Path, entry: Entry) -> None:
-    facts = source.stat()
-    if (facts.st_size, time_ms(facts)) != (entry.size, entry.time_ms):
-        raise Conflict(f"{str(source)!r} changed while it was read; the next sync stores it")
+    stats = source.stat()
+    if (stats.st_size, time_ms(stats)) != (entry.size, entry.time_ms):
+        raise Conflict(f"{str(source)!r} changed while it was read; run the sync again")
 
 
-def time_ms(facts: os.stat_result) -> int:
-    """Return a file's time, as a sync compares it."""
-    return max(TIME_MS_MIN, kept_time_us(facts.st_mtime_ns) // 1000)
+def time_ms(stats: os.stat_result) -> int:
+    """Return the modification time of a local file, clamped to the range that the cluster stores."""
+    return max(TIME_MS_MIN, kept_time_us(stats.st_mtime_ns) // 1000)

@@ -1,8 +1,8 @@
-"""List a local tree by its directories, many files at a time: a sync that finds nothing to do does little else.
+"""The local side of a sync: listings, attributes and read-only directories.
 
-`os.stat` makes 22 numbers for each file, which takes twice as long as the system call. So that is made here directly
-(statx(2), whose structure is the same on all machines), into one buffer, out of which two columns are taken. Where it
-does not exist, and for a directory with more than files and directories in it, Python's own way is taken.
+Listing dominates a sync that has nothing to do, and building an `os.stat_result` takes twice as long as the system
+call. The fast path therefore calls statx(2), whose structure is the same on all architectures, for a batch of files and
+reads the fields from one buffer. Systems without statx, and directories with links or special files, use `os.scandir`.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from typing import Final
 from dfs.client.attributes import kept_time_us
 from dfs.net.parts import NewAttributes
 from dfs.sync.attributes import Attributes
-from dfs.sync.plan import DIRECTORY_SIZE, SPECIAL_SIZE, Entry, Facts, Rows, special_entry
+from dfs.sync.plan import DIRECTORY_SIZE, SPECIAL_SIZE, CompactListing, Entry, SizesAndTimes, special_entry
 
-PIECE: Final = 2048  # files whose facts are in the buffer at once
+STATX_BATCH_SIZE: Final = 2048  # the number of statx results in the buffer
 
 # linux/stat.h; all offsets are bytes in `struct statx`
 _STATX_SIZE: Final = 256
 _MODE, _FILE_SIZE, _MTIME_S, _MTIME_NS = 28, 40, 112, 120
-_WANTED: Final = 0x243  # type, mode, mtime, size
-_NOT_FOLLOWED: Final = 0x100  # AT_SYMLINK_NOFOLLOW
+_STATX_MASK: Final = 0x243  # type, mode, mtime, size
+_STATX_NO_FOLLOW: Final = 0x100  # AT_SYMLINK_NOFOLLOW
 
 
 class LocalTree:
-    """Return listings by relative path; raise `OSError` where there is none. For one thread."""
+    """List local directories by relative path; raise `OSError` on failure. Not thread-safe."""
 
     def __init__(self, root: Path) -> None:
         self._root = os.fsencode(root)
         self._statx = getattr(ctypes.CDLL(None), "statx", None)
-        buffer = ctypes.create_string_buffer(PIECE * _STATX_SIZE)
-        self._places = [ctypes.byref(buffer, index * _STATX_SIZE) for index in range(PIECE)]
+        buffer = ctypes.create_string_buffer(STATX_BATCH_SIZE * _STATX_SIZE)
+        self._slots = [ctypes.byref(buffer, index * _STATX_SIZE) for index in range(STATX_BATCH_SIZE)]
         view = memoryview(buffer).cast("B")
         self._columns = (
             view.cast("H")[_MODE // 2 :: _STATX_SIZE // 2],
@@ -46,57 +46,63 @@ class LocalTree:
             view.cast("I")[_MTIME_NS // 4 :: _STATX_SIZE // 4],
         )
 
-    def __call__(self, path: str) -> Rows:
-        place = os.path.join(self._root, os.fsencode(path))  # noqa: PTH118 - a path each would cost more than the call
-        folder = os.open(place, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    def __call__(self, path: str) -> CompactListing:
+        directory = os.path.join(self._root, os.fsencode(path))  # noqa: PTH118 - building a Path costs more than the call
+        directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            facts = self._facts(folder, os.listdir(place))  # noqa: PTH208 - likewise
-            return looked_at(folder) if facts is None else Rows(facts)
+            stats = self._stat_all(directory_fd, os.listdir(directory))  # noqa: PTH208 - only the names are needed
+            return scan_directory(directory_fd) if stats is None else CompactListing(stats)
         finally:
-            os.close(folder)
+            os.close(directory_fd)
 
-    def _facts(self, folder: int, names: list[bytes]) -> Facts | None:
-        """Return the facts of all entries, None when one has gone, or is neither a file nor a directory."""
-        found: Facts = {}
+    def _stat_all(self, directory_fd: int, names: list[bytes]) -> SizesAndTimes | None:
+        """Return all sizes and times, or None if an entry has vanished or is neither a file nor a directory."""
+        found: SizesAndTimes = {}
         if self._statx is None:
             return None
-        for start in range(0, len(names), PIECE):
-            some = names[start : start + PIECE]
-            if any(map(self._statx, repeat(folder), some, repeat(_NOT_FOLLOWED), repeat(_WANTED), self._places)):
+        for start in range(0, len(names), STATX_BATCH_SIZE):
+            batch = names[start : start + STATX_BATCH_SIZE]
+            if any(
+                map(
+                    self._statx, repeat(directory_fd), batch, repeat(_STATX_NO_FOLLOW), repeat(_STATX_MASK), self._slots
+                )
+            ):
                 return None
-            modes, sizes, times_s, rests_ns = (column[: len(some)].tolist() for column in self._columns)
+            modes, sizes, times_s, nanoseconds = (column[: len(batch)].tolist() for column in self._columns)
             kinds = set(map(stat.S_IFMT, set(modes)))
             if not kinds <= {stat.S_IFREG, stat.S_IFDIR}:
                 return None
-            times_ms = [time_s * 1000 + rest_ns // 1_000_000 for time_s, rest_ns in zip(times_s, rests_ns, strict=True)]
-            found.update(zip(some, zip(sizes, times_ms, strict=True), strict=True))
+            times_ms = [
+                time_s * 1000 + nanosecond // 1_000_000 for time_s, nanosecond in zip(times_s, nanoseconds, strict=True)
+            ]
+            found.update(zip(batch, zip(sizes, times_ms, strict=True), strict=True))
             if stat.S_IFDIR in kinds:
                 found.update(
-                    (name, (DIRECTORY_SIZE, 0)) for name, mode in zip(some, modes, strict=True) if stat.S_ISDIR(mode)
+                    (name, (DIRECTORY_SIZE, 0)) for name, mode in zip(batch, modes, strict=True) if stat.S_ISDIR(mode)
                 )
         return found
 
 
-def looked_at(folder: int) -> Rows:
-    """List an open directory one entry after the other."""
-    found: Facts = {}
+def scan_directory(directory_fd: int) -> CompactListing:
+    """List an open directory with `os.scandir`: the slow path."""
+    found: SizesAndTimes = {}
     special: dict[bytes, Entry] = {}
-    with os.scandir(folder) as entries:
+    with os.scandir(directory_fd) as entries:
         for entry in entries:
             name = os.fsencode(entry.name)
             try:
                 if entry.is_file(follow_symlinks=False):
-                    facts = entry.stat(follow_symlinks=False)
-                    found[name] = facts.st_size, facts.st_mtime_ns // 1_000_000
+                    stats = entry.stat(follow_symlinks=False)
+                    found[name] = stats.st_size, stats.st_mtime_ns // 1_000_000
                 elif entry.is_dir(follow_symlinks=False):
                     found[name] = DIRECTORY_SIZE, 0
                 else:
-                    link = os.readlink(entry.name, dir_fd=folder) if entry.is_symlink() else ""
+                    link = os.readlink(entry.name, dir_fd=directory_fd) if entry.is_symlink() else ""
                     special[name] = special_entry(entry.stat(follow_symlinks=False).st_mode, link)
                     found[name] = SPECIAL_SIZE, 0
             except FileNotFoundError:
-                continue  # it has just gone
-    return Rows(found, special)
+                continue  # removed concurrently
+    return CompactListing(found, special)
 
 
 def local_attributes(status: os.stat_result) -> Attributes:

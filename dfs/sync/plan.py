@@ -1,6 +1,6 @@
-"""What a sync has to do: two listings in, steps out.
+"""Plan the content pass of a sync: compare two listings and return the steps.
 
-A file is unchanged when its size and modification time are.
+A file is unchanged if its size and modification time are equal on both sides.
 """
 
 from __future__ import annotations
@@ -29,46 +29,46 @@ class Type(Enum):
     OTHER = "device"
 
 
-class Entry(msgspec.Struct, frozen=True, gc=False):  # a quarter of the time that a named tuple takes to make
-    """What a listing tells of a name. Only files have a size and a time.
+class Entry(msgspec.Struct, frozen=True, gc=False):  # four times as fast to construct as a named tuple
+    """One entry of a listing. Only regular files have a size and a time.
 
-    `is_dated`: the time is that of the content, not only of its storing. `link`: what a symbolic link names.
+    `has_content_time` is false if the time is only the upload time. `link` is the target of a symbolic link.
     """
 
     type: Type
     size: int = 0
     time_ms: int = 0
-    is_dated: bool = True
+    has_content_time: bool = True
     link: str = ""
 
 
 Listing = Mapping[str, Entry]
 DIRECTORY: Final = Entry(Type.DIRECTORY)
 OTHER: Final = Entry(Type.OTHER)
-NOTHING: Final[Listing] = {}
-TIME_MS_MIN: Final = 1  # stands for all before: in some calls 0 means "now"
-DIRECTORY_SIZE: Final = -1  # in rows
+EMPTY_LISTING: Final[Listing] = {}
+TIME_MS_MIN: Final = 1  # earlier times are clamped to this, because 0 means "now" in some requests
+DIRECTORY_SIZE: Final = -1  # these take the place of the size in `SizesAndTimes`
 SPECIAL_SIZE: Final = -2
 
 
-Facts = dict[bytes, tuple[int, int]]  # size and time in milliseconds of each name, as the disk has it
-NOTHING_SPECIAL: Final[Mapping[bytes, Entry]] = {}
+SizesAndTimes = dict[bytes, tuple[int, int]]  # the size and the time in milliseconds, by undecoded name
+NO_SPECIAL_FILES: Final[Mapping[bytes, Entry]] = {}
 
 
-class Rows(Mapping[str, Entry]):
-    """A listing that can be compared with another one without an object for each file.
+class CompactListing(Mapping[str, Entry]):
+    """A listing that can be compared without creating an object per file.
 
-    In the place of a size stands what else there may be; `special` tells more about that. `undated`: the places of
-    files whose time is not that of their content.
+    `special` describes the entries whose size is `SPECIAL_SIZE`. `undated` holds the indexes of files whose time is
+    only their upload time.
     """
 
     def __init__(
         self,
-        facts: Facts,
-        special: Mapping[bytes, Entry] = NOTHING_SPECIAL,
+        stats: SizesAndTimes,
+        special: Mapping[bytes, Entry] = NO_SPECIAL_FILES,
         undated: Collection[int] = (),
     ) -> None:
-        self.facts = facts
+        self.stats = stats
         self.special = special
         self._undated = undated
 
@@ -76,27 +76,27 @@ class Rows(Mapping[str, Entry]):
     def entries(self) -> dict[str, Entry]:
         undated, file = frozenset(self._undated), Type.FILE
         return {
-            name: Entry(file, size, min(max(TIME_MS_MIN, time_ms), TIME_MS_MAX), place not in undated)
+            name: Entry(file, size, min(max(TIME_MS_MIN, time_ms), TIME_MS_MAX), index not in undated)
             if size >= 0
             else self.special.get(raw, DIRECTORY)
-            for place, (name, (raw, (size, time_ms))) in enumerate(zip(self, self.facts.items(), strict=True))
+            for index, (name, (raw, (size, time_ms))) in enumerate(zip(self, self.stats.items(), strict=True))
         }
 
     def __getitem__(self, name: str) -> Entry:
         return self.entries[name]
 
     def __iter__(self) -> Iterator[str]:
-        return (name.decode("utf-8", "surrogateescape") for name in self.facts)
+        return (name.decode("utf-8", "surrogateescape") for name in self.stats)
 
     def __len__(self) -> int:
-        return len(self.facts)
+        return len(self.stats)
 
 
-def directories_of_both(source: Listing, target: Listing) -> list[str] | None:
-    """Return the directories in two listings when nothing is to be done but in those; None: who knows."""
-    if isinstance(source, Rows) and isinstance(target, Rows):
-        if source.facts == target.facts and source.special == target.special:
-            names = [name for name, facts in source.facts.items() if facts[0] == DIRECTORY_SIZE]
+def subdirectories_if_equal(source: Listing, target: Listing) -> list[str] | None:
+    """Return the names of the subdirectories if the two listings are identical, or else None."""
+    if isinstance(source, CompactListing) and isinstance(target, CompactListing):
+        if source.stats == target.stats and source.special == target.special:
+            names = [name for name, stats in source.stats.items() if stats[0] == DIRECTORY_SIZE]
             return [name.decode("utf-8", "surrogateescape") for name in sorted(names)]
     elif source == target:
         return sorted(name for name, entry in source.items() if entry.type is Type.DIRECTORY)
@@ -110,7 +110,7 @@ def special_entry(mode: int, link: str = "") -> Entry:
 
 
 def _by_name(listing: Listing) -> Listing:
-    return listing.entries if isinstance(listing, Rows) else listing
+    return listing.entries if isinstance(listing, CompactListing) else listing
 
 
 PART_SIZE: Final = 256 * 1024 * 1024  # bytes; an interrupted upload of a larger file loses at most this much progress
@@ -119,7 +119,7 @@ LOST_AND_FOUND: Final = "lost+found"  # exists on an otherwise empty disk
 _PART_NAME: Final = re.compile(r"(\..{1,50}\.[0-9a-f]{12})(?:-[0-9a-f]{12})?\.dfs-part", re.DOTALL)
 
 
-class Act(Enum):
+class Action(Enum):
     """The action for one path. The value is the label that --verbose prints."""
 
     MAKE = "make"  # create a directory
@@ -127,33 +127,33 @@ class Act(Enum):
     REPLACE = "changed"
     COMPARE = "compare"  # compare the content of two files of the same size
     REMOVE = "delete"  # recursively
-    CLASH = "clash"  # the target has an entry of this name that must not be replaced
+    CONFLICT = "clash"  # the target has an entry of this name that must not be replaced
     SKIP = "skip"  # a special file in the source that is not transferred
     KEEP = "keep"  # a protected entry in the target that --delete does not remove
-    FORGET = "forget"  # remove an expired partial file
+    EXPIRE = "forget"  # remove an expired partial file
     ENTER = "enter"  # descend into a directory that exists on both sides
 
 
 class Step(NamedTuple):
     """One action. `entry` describes the source; `old` is the target entry to remove first."""
 
-    act: Act
+    action: Action
     path: str
     entry: Entry = OTHER
     old: Entry | None = None
     is_empty: bool = False  # MAKE: nothing is created in this directory
-    has_time: bool = True  # COMPARE: both files have the same modification time
-    reason: str = ""  # CLASH and KEEP: the explanation for the user
+    has_same_time: bool = True  # COMPARE: both files have the same modification time
+    reason: str = ""  # CONFLICT and KEEP: the explanation for the user
 
 
-class Wanted(NamedTuple):
+class PlanOptions(NamedTuple):
     """The options that determine the plan."""
 
     deletes: bool = False  # remove entries that are missing from the source
     by_content: bool = False  # compare files of the same size, whatever their times
     rules: Rules = EVERYTHING
-    is_final: bool = False  # the target is local and has no trash
-    is_sure: bool = False  # skip the checks against emptying the target by mistake
+    is_target_local: bool = False  # the target is local and has no trash
+    is_forced: bool = False  # skip the checks against emptying the target by mistake
     specials: bool = False  # transfer named pipes and sockets
     part_size: int = PART_SIZE  # larger files are transferred in resumable parts
     parts_since_ms: int = 0  # unused partial files older than this have expired; newer ones may belong to another sync
@@ -191,24 +191,24 @@ def child_path(directory: str, name: str) -> str:
     return f"{directory}/{name}" if directory else name
 
 
-def plan_directory(source: Listing, target: Listing, wanted: Wanted) -> list[Step]:
+def plan_directory(source: Listing, target: Listing, plan_options: PlanOptions) -> list[Step]:
     """Return the steps for one pair of directories, sorted by name."""
-    unchanged = None if wanted.by_content else directories_of_both(source, target)
+    unchanged = None if plan_options.by_content else subdirectories_if_equal(source, target)
     if unchanged is not None:  # fast path: most directories have not changed
-        return [Step(Act.ENTER, name, DIRECTORY) for name in unchanged]
+        return [Step(Action.ENTER, name, DIRECTORY) for name in unchanged]
     source, target = _by_name(source), _by_name(target)
-    steps = _expired_parts(source, target, wanted)
+    steps = _expired_parts(source, target, plan_options)
     source, target = _without_parts(source), _without_parts(target)
     for name in sorted(source.keys() | target.keys()):
-        entry, there = source.get(name), target.get(name)
+        entry, existing = source.get(name), target.get(name)
         if entry is not None:
-            step = _step(name, entry, there, wanted)
+            step = _step(name, entry, existing, plan_options)
         else:
-            step = Step(Act.REMOVE, name, old=there) if wanted.deletes else None
+            step = Step(Action.REMOVE, name, old=existing) if plan_options.deletes else None
         if step is not None:
             steps.append(step)
-    if wanted.is_final:  # on a case-insensitive disk, `a` must be removed before `A` is created
-        steps.sort(key=lambda step: step.act is not Act.REMOVE)
+    if plan_options.is_target_local:  # on a case-insensitive disk, `a` must be removed before `A` is created
+        steps.sort(key=lambda step: step.action is not Action.REMOVE)
     return steps
 
 
@@ -217,52 +217,55 @@ def _without_parts(listing: Listing) -> Listing:
     return {name: entry for name, entry in listing.items() if name not in parts} if parts else listing
 
 
-def _expired_parts(source: Listing, target: Listing, wanted: Wanted) -> list[Step]:
+def _expired_parts(source: Listing, target: Listing, plan_options: PlanOptions) -> list[Step]:
     """Return the steps that remove old partial files which this sync cannot resume."""
     old = [
         name
         for name in sorted(filter(is_part, target))
-        if target[name].type is Type.FILE and target[name].time_ms < wanted.parts_since_ms
+        if target[name].type is Type.FILE and target[name].time_ms < plan_options.parts_since_ms
     ]
     if not old:
         return []
     resumable = {
         part_name(name, entry)
         for name, entry in source.items()
-        if entry.size > wanted.part_size and (wanted.by_content or not is_unchanged(entry, target.get(name, OTHER)))
+        if entry.size > plan_options.part_size
+        and (plan_options.by_content or not is_unchanged(entry, target.get(name, OTHER)))
     }
     return [
-        Step(Act.FORGET, name, old=target[name])
+        Step(Action.EXPIRE, name, old=target[name])
         for name in old
         if _PART_NAME.sub(r"\1.dfs-part", name) not in resumable
     ]
 
 
-def _step(name: str, entry: Entry, there: Entry | None, wanted: Wanted) -> Step | None:
+def _step(name: str, entry: Entry, existing: Entry | None, plan_options: PlanOptions) -> Step | None:
     """Return the step for a source entry, or None if the target is up to date."""
-    if not wanted.transfers(entry.type):
-        return Step(Act.SKIP, name, entry)
-    if there is None or there.type is not entry.type:
-        if there is not None and not wanted.deletes:
-            types = f"it is a {entry.type.value} in the source but a {there.type.value} in the target"
-            if not wanted.transfers(there.type):
-                return Step(Act.CLASH, name, entry, reason=types)
-            if Type.DIRECTORY in (entry.type, there.type):
-                return Step(Act.CLASH, name, entry, reason=f"{types}; use --delete to replace it")
-        return Step(Act.MAKE if entry.type is Type.DIRECTORY else Act.ADD, name, entry, old=there)
+    if not plan_options.transfers(entry.type):
+        return Step(Action.SKIP, name, entry)
+    if existing is None or existing.type is not entry.type:
+        if existing is not None and not plan_options.deletes:
+            types = f"it is a {entry.type.value} in the source but a {existing.type.value} in the target"
+            if not plan_options.transfers(existing.type):
+                return Step(Action.CONFLICT, name, entry, reason=types)
+            if Type.DIRECTORY in (entry.type, existing.type):
+                return Step(Action.CONFLICT, name, entry, reason=f"{types}; use --delete to replace it")
+        return Step(Action.MAKE if entry.type is Type.DIRECTORY else Action.ADD, name, entry, old=existing)
     if entry.type is Type.DIRECTORY:
-        return Step(Act.ENTER, name, entry)
-    has_time = entry.time_ms == there.time_ms
-    is_compared = wanted.by_content or not (has_time or there.is_dated)  # an upload time says nothing about content
-    if is_compared and entry.type is Type.FILE and entry.size == there.size:
-        return Step(Act.COMPARE, name, entry, has_time=has_time)
-    return None if is_unchanged(entry, there) else Step(Act.REPLACE, name, entry)
+        return Step(Action.ENTER, name, entry)
+    has_same_time = entry.time_ms == existing.time_ms
+    is_compared = plan_options.by_content or not (
+        has_same_time or existing.has_content_time
+    )  # an upload time says nothing about content
+    if is_compared and entry.type is Type.FILE and entry.size == existing.size:
+        return Step(Action.COMPARE, name, entry, has_same_time=has_same_time)
+    return None if is_unchanged(entry, existing) else Step(Action.REPLACE, name, entry)
 
 
 def plan_tree(
     list_source: Lister,
     list_target: Lister,
-    wanted: Wanted,
+    plan_options: PlanOptions,
     protection: Protection | None = None,
     check_roots: Callable[[Listing, Listing], None] | None = None,
 ) -> Iterator[Step]:
@@ -272,27 +275,27 @@ def plan_tree(
     changed. `check_roots` receives the filtered root listings before the first step and may raise. Memory use is one
     directory per level.
     """
-    guard = _Guard(list_target, wanted.rules, protection)
+    guard = _Guard(list_target, plan_options.rules, protection)
 
     def steps_in(directory: str, *, is_new: bool) -> list[Step]:
         source = list_source(directory)
-        target = NOTHING if is_new or source is None else list_target(directory)
+        target = EMPTY_LISTING if is_new or source is None else list_target(directory)
         if source is None or target is None:
             return []
         blocked = []
-        if wanted.rules:
+        if plan_options.rules:
             existing = target
-            source, target = (_included(directory, listing, wanted.rules) for listing in (source, target))
+            source, target = (_included(directory, listing, plan_options.rules) for listing in (source, target))
             # A directory-only rule can exclude a name on one side and include it on the other.
             names = sorted(name for name in source if name in existing and name not in target)
-            blocked = [_excluded_in_target(name, source[name], existing[name], wanted) for name in names]
+            blocked = [_excluded_in_target(name, source[name], existing[name], plan_options) for name in names]
             source = {name: entry for name, entry in source.items() if name in target or name not in existing}
         if not directory:
             present = {**source, **{step.path: step.entry for step in blocked}} if blocked else source
-            _check_deletion(present, target, wanted)
+            _check_deletion(present, target, plan_options)
             if check_roots is not None:
                 check_roots(present, target)
-        return blocked + plan_directory(source, target, wanted)
+        return blocked + plan_directory(source, target, plan_options)
 
     stack = [("", iter(steps_in("", is_new=False)))]
     while stack:
@@ -306,29 +309,29 @@ def plan_tree(
         if substitutes is not None:
             yield from substitutes
             continue
-        if step.act in (Act.MAKE, Act.ENTER):
-            below = steps_in(step.path, is_new=step.act is Act.MAKE)
+        if step.action in (Action.MAKE, Action.ENTER):
+            below = steps_in(step.path, is_new=step.action is Action.MAKE)
             stack.append((step.path, iter(below)))
-            step = step._replace(is_empty=all(child.act is Act.SKIP for child in below))
-        if step.act is not Act.ENTER:
+            step = step._replace(is_empty=all(child.action is Action.SKIP for child in below))
+        if step.action is not Action.ENTER:
             yield step
 
 
-def _excluded_in_target(name: str, entry: Entry, there: Entry, wanted: Wanted) -> Step:
-    if not wanted.transfers(entry.type):
-        return Step(Act.SKIP, name, entry)
-    return Step(Act.CLASH, name, entry, reason=f"the {there.type.value} in the target is excluded")
+def _excluded_in_target(name: str, entry: Entry, existing: Entry, plan_options: PlanOptions) -> Step:
+    if not plan_options.transfers(entry.type):
+        return Step(Action.SKIP, name, entry)
+    return Step(Action.CONFLICT, name, entry, reason=f"the {existing.type.value} in the target is excluded")
 
 
-def _check_deletion(source: Listing, target: Listing, wanted: Wanted) -> None:
+def _check_deletion(source: Listing, target: Listing, plan_options: PlanOptions) -> None:
     """Refuse --delete with an empty source (perhaps an unmounted disk) or an unrelated local target."""
-    if not wanted.deletes or wanted.is_sure or not target:
+    if not plan_options.deletes or plan_options.is_forced or not target:
         return
     if not source:
         raise InvalidArgument(
             "the source is empty; --delete would remove everything in the target; add --force to allow this"
         )
-    if wanted.is_final and source.keys().isdisjoint(target):
+    if plan_options.is_target_local and source.keys().isdisjoint(target):
         raise InvalidArgument(
             "source and target share no names; --delete would permanently remove everything in the target"
             f" ({min(target)!r}, …); add --force to allow this"
@@ -358,21 +361,21 @@ class _Guard(NamedTuple):
 
     def substitutes(self, step: Step) -> list[Step] | None:
         """Return the steps to run instead of `step`, or None if it is safe."""
-        existing = step.entry if step.act in (Act.REPLACE, Act.COMPARE) else step.old
-        if existing is None or step.act is Act.FORGET or (not self.rules and self.protection is None):
+        existing = step.entry if step.action in (Action.REPLACE, Action.COMPARE) else step.old
+        if existing is None or step.action is Action.EXPIRE or (not self.rules and self.protection is None):
             return None
         steps = self._partial_removal(step.path, existing)
-        if steps is None or step.act is Act.REMOVE:
+        if steps is None or step.action is Action.REMOVE:
             return steps
         if len(steps) == 1 and steps[0].path == step.path:
-            return [Step(Act.CLASH, step.path, step.entry, reason=steps[0].reason)]
+            return [Step(Action.CONFLICT, step.path, step.entry, reason=steps[0].reason)]
         reason = "the directory in the target contains excluded or protected entries"
-        return [*steps, Step(Act.CLASH, step.path, step.entry, reason=reason)]
+        return [*steps, Step(Action.CONFLICT, step.path, step.entry, reason=reason)]
 
     def _partial_removal(self, path: str, entry: Entry) -> list[Step] | None:
         """Return the steps that remove as much of an entry as is allowed, or None if all of it may be removed."""
         if self.protection is not None and (reason := self.protection(path, entry.type)):
-            return [Step(Act.KEEP, path, reason=reason)]
+            return [Step(Action.KEEP, path, reason=reason)]
         if entry.type is not Type.DIRECTORY:
             return None
         listing = self.list_target(path)
@@ -383,6 +386,6 @@ class _Guard(NamedTuple):
         is_removable = len(included) == len(listing)
         for name, child in sorted(included.items()):
             below = self._partial_removal(child_path(path, name), child)
-            steps += [Step(Act.REMOVE, child_path(path, name), old=child)] if below is None else below
+            steps += [Step(Action.REMOVE, child_path(path, name), old=child)] if below is None else below
             is_removable &= below is None
         return None if is_removable else steps

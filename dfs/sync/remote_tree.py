@@ -1,4 +1,4 @@
-"""List a remote tree by its directories: many come in one call, and the next ones while these are compared."""
+"""The cluster side of a sync: listings and attributes, read many directories at a time."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from dfs.errors import NotADirectory, NotFound, Unsupported
 from dfs.net.messages import LOCATE_FILES_MAX, ListDirectoriesReply
 from dfs.net.parts import FileStatus, Kind, ListedDirectory
 from dfs.sync.attributes import Attributes
-from dfs.sync.plan import DIRECTORY, SPECIAL_SIZE, TIME_MS_MIN, Entry, Listing, Rows, Type, special_entry
+from dfs.sync.plan import DIRECTORY, SPECIAL_SIZE, TIME_MS_MIN, CompactListing, Entry, Listing, Type, special_entry
 
 SUBTREE_ENTRIES_MAX: Final = 20_000  # the largest subtree whose attributes are read in one walk
 
 
 class RemoteTree:
-    """Return listings by relative path. Quick when it is asked as `plan_tree` does: by name, a directory before its
-    content; what is left out costs a call more.
+    """List cluster directories by relative path, prefetching the next page of directories.
 
-    `fetch` returns the page that starts at a path, `list_one` the listing of one directory: for those that are too long
-    for a page, and for all when the masters are of an earlier release.
+    This is fastest in the order of `plan_tree`; skipping a page costs one more request. `fetch` returns the page that
+    starts at a path. `list_one` lists a directory that no page describes fully; its second argument says whether the
+    directory may contain files with open tails.
     """
 
     def __init__(self, fetch: Callable[[str], ListDirectoriesReply], list_one: Callable[[str, bool], Listing]) -> None:
@@ -36,21 +36,21 @@ class RemoteTree:
         self._next: Future[ListDirectoriesReply] | None = None
 
     def __call__(self, path: str) -> Listing:
-        """Return the listing of a directory; raise why there is none."""
+        """Return the listing of a directory; raise `DfsError` on failure."""
         try:
             if path not in self._page and self._next is not None:
-                following, self._next = self._next, None  # one that failed is asked for anew
-                self._turn_to(following.result())
-            if path not in self._page:  # the first one, or all between was left out
-                self._turn_to(self._fetch(path))
+                following, self._next = self._next, None  # a failed prefetch is not reused
+                self._set_page(following.result())
+            if path not in self._page:  # the first request, or the caller skipped the prefetched page
+                self._set_page(self._fetch(path))
         except (NotFound, NotADirectory, Unsupported):
             self._next = None
         found = self._page.pop(path, None)
         if found is None or found.is_long or b"" in found.links:  # a page does not give the type of a special file
             return self._list_one(path, found is not None and found.is_long)
-        return rows_of(found)
+        return listing_from_columns(found)
 
-    def _turn_to(self, page: ListDirectoriesReply) -> None:
+    def _set_page(self, page: ListDirectoriesReply) -> None:
         self._page, self._next = {directory.path: directory for directory in page.directories}, None
         if page.next:
             following: Future[ListDirectoriesReply] = Future()
@@ -60,23 +60,23 @@ class RemoteTree:
     def _prefetch(self, start: str, future: Future[ListDirectoriesReply]) -> None:
         try:
             future.set_result(self._fetch(start))
-        except Exception as error:  # noqa: BLE001 - whoever asks for this page gets it
+        except Exception as error:  # noqa: BLE001 - raised in the thread that needs this page
             future.set_exception(error)
 
 
-def rows_of(directory: ListedDirectory) -> Rows:
-    """Return a directory's columns as a listing."""
+def listing_from_columns(directory: ListedDirectory) -> CompactListing:
+    """Convert the columns of a directory to a listing."""
     names = directory.names.split(b"\0")[1:]
-    facts = dict(zip(names, zip(directory.sizes, directory.times_ms, strict=True), strict=True))
+    stats = dict(zip(names, zip(directory.sizes, directory.times_ms, strict=True), strict=True))
     special: dict[bytes, Entry] = {}
     if directory.links:
         links = iter(directory.links)
         special = {
             name: Entry(Type.LINK, link=paths.decode_name(next(links)))
-            for name, (size, _) in facts.items()
+            for name, (size, _) in stats.items()
             if size == SPECIAL_SIZE
         }
-    return Rows(facts, special, directory.undated)
+    return CompactListing(stats, special, directory.undated)
 
 
 def list_directory(client: DfsClient, directory: str, *, may_have_appends: bool) -> Listing:
@@ -107,8 +107,8 @@ def remote_entry(status: FileStatus) -> Entry:
         return DIRECTORY
     if status.mode and not stat.S_ISREG(status.mode):
         return special_entry(status.mode, paths.decode_name(status.link))
-    is_untouched = status.mode and status.mtime_us == status.ctime_us and status.version == status.inode
-    return Entry(Type.FILE, status.size, status.mtime_ms or TIME_MS_MIN, is_dated=not is_untouched)
+    has_upload_time = status.mode and status.mtime_us == status.ctime_us and status.version == status.inode
+    return Entry(Type.FILE, status.size, status.mtime_ms or TIME_MS_MIN, has_content_time=not has_upload_time)
 
 
 def remote_attributes(status: FileStatus) -> Attributes:

@@ -1,4 +1,4 @@
-"""Does a sync go on inside large files, with every byte right, and keep links and times in a real cluster?"""
+"""Resumable transfers, symbolic links and times, against an in-process cluster."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from dfs.cli.transfer.runner import run_transfer
 from dfs.cli.transfer.sync_directions import BULK_FILES_MIN, Direction, Download, RunOptions, Upload
 from dfs.client import DfsClient
 from dfs.errors import Conflict
-from dfs.sync.large_files import fetch_large, store_large, time_ms
-from dfs.sync.plan import Act, Entry, Step, Type, Wanted
+from dfs.sync.large_files import download_large, time_ms, upload_large
+from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type
 from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 256 * 1024
@@ -30,9 +30,9 @@ DATA = os.urandom(4 * PART + 12_345)
 
 @pytest.fixture
 def client(tmp_path: Path) -> Iterator[DfsClient]:
-    folder = tmp_path / "cluster"
-    folder.mkdir()
-    with MemoryCluster(folder, chunk_size=CHUNK) as cluster, cluster.client() as found:
+    directory = tmp_path / "cluster"
+    directory.mkdir()
+    with MemoryCluster(directory, chunk_size=CHUNK) as cluster, cluster.client() as found:
         yield found
 
 
@@ -44,8 +44,8 @@ def source(tmp_path: Path) -> Path:
 
 
 def entry_of(path: Path) -> Entry:
-    facts = path.stat()
-    return Entry(Type.FILE, facts.st_size, time_ms(facts))
+    stats = path.stat()
+    return Entry(Type.FILE, stats.st_size, time_ms(stats))
 
 
 def failing_after(limit: int, counted: list[int]) -> Callable[[int], None]:
@@ -57,60 +57,60 @@ def failing_after(limit: int, counted: list[int]) -> Callable[[int], None]:
     return count
 
 
-def test_a_large_file_goes_on_in_both_directions(client: DfsClient, source: Path, tmp_path: Path) -> None:
+def test_large_file_resumes_in_both_directions(client: DfsClient, source: Path, tmp_path: Path) -> None:
     sent: list[int] = []
     with pytest.raises(KeyboardInterrupt):
-        store_large(client, source, "/d/big", entry_of(source), failing_after(2 * PART, sent), PART)
+        upload_large(client, source, "/d/big", entry_of(source), failing_after(2 * PART, sent), PART)
     assert not client.exists("/d/big")
     sent.clear()
-    status = store_large(client, source, "/d/big", entry_of(source), sent.append, PART)
+    status = upload_large(client, source, "/d/big", entry_of(source), sent.append, PART)
     assert sum(sent) == len(DATA) - 2 * PART
     assert (status.size, status.mtime_ms) == (len(DATA), entry_of(source).time_ms)
     assert [entry.path for entry in client.list("/d")] == ["big"]
 
     entry, target, got = Entry(Type.FILE, status.size, status.mtime_ms), tmp_path / "back", list[int]()
     with pytest.raises(KeyboardInterrupt):
-        fetch_large(client, "/d/big", target, failing_after(PART, got))
+        download_large(client, "/d/big", target, failing_after(PART, got))
     assert not target.exists()
     got.clear()
-    fetch_large(client, "/d/big", target, got.append)
+    download_large(client, "/d/big", target, got.append)
     assert sum(got) < len(DATA)
     assert target.read_bytes() == DATA
     assert entry_of(target) == entry
 
 
-def test_a_file_that_another_program_has_just_fetched_gets_no_byte_more(
+def test_file_completed_by_a_concurrent_download_is_not_appended_to(
     client: DfsClient, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store_large(client, source, "/big", entry_of(source), lambda _: None, PART)
+    upload_large(client, source, "/big", entry_of(source), lambda _: None, PART)
     target = tmp_path / "back"
     with pytest.raises(KeyboardInterrupt):
-        fetch_large(client, "/big", target, failing_after(PART, []))
+        download_large(client, "/big", target, failing_after(PART, []))
     lock = fcntl.flock
 
     def lock_late(fd: int, operation: int) -> None:
         monkeypatch.setattr(fcntl, "flock", lock)
-        fetch_large(client, "/big", target, lambda _: None)
+        download_large(client, "/big", target, lambda _: None)
         lock(fd, operation)
 
     monkeypatch.setattr(fcntl, "flock", lock_late)
     with pytest.raises(Conflict, match="another process"):
-        fetch_large(client, "/big", target, lambda _: None)
+        download_large(client, "/big", target, lambda _: None)
     assert target.read_bytes() == DATA
 
 
 def test_a_large_file_that_is_replaced_keeps_its_extended_attributes(client: DfsClient, source: Path) -> None:
     client.put(b"old", "/big")
     client.setxattr("/big", "user.origin", b"here")
-    store_large(client, source, "/big", entry_of(source), lambda _: None, PART)
+    upload_large(client, source, "/big", entry_of(source), lambda _: None, PART)
     assert client.getxattr("/big", "user.origin") == b"here"
 
 
-def test_two_that_store_the_same_file_at_once_end_with_its_content(client: DfsClient, source: Path) -> None:
+def test_concurrent_uploads_of_one_file_store_the_right_content(client: DfsClient, source: Path) -> None:
     def store(_: int) -> bool:
         try:
-            store_large(client, source, "/big", entry_of(source), lambda _: None, PART)
-        except (Conflict, FileNotFoundError, FileExistsError):  # the other one was ahead
+            upload_large(client, source, "/big", entry_of(source), lambda _: None, PART)
+        except (Conflict, FileNotFoundError, FileExistsError):  # the other upload won
             return False
         return True
 
@@ -119,71 +119,71 @@ def test_two_that_store_the_same_file_at_once_end_with_its_content(client: DfsCl
     assert b"".join(client.read("/big")) == DATA
 
 
-def test_a_file_that_changes_between_its_parts_is_not_stored(client: DfsClient, source: Path) -> None:
+def test_file_changed_between_parts_is_not_uploaded(client: DfsClient, source: Path) -> None:
     def touch(_: int) -> None:
         os.utime(source)
 
     with pytest.raises(Conflict, match="changed while it was read"):
-        store_large(client, source, "/big", entry_of(source), touch, PART)
+        upload_large(client, source, "/big", entry_of(source), touch, PART)
     assert not client.exists("/big")
 
 
-def sync(kind: type[Direction], client: DfsClient, folder: Path, **wanted: Any) -> int:
+def sync(kind: type[Direction], client: DfsClient, directory: Path, **plan_options: Any) -> int:
     """Run one sync with `/t`; return how many files and links it sent."""
     with run_transfer(Cli(client=client), None, in_parallel=False) as run:
-        direction = kind(run, folder, "/t", Wanted(**wanted), RunOptions())
+        direction = kind(run, directory, "/t", PlanOptions(**plan_options), RunOptions())
         direction.execute()
     assert not run.failures.count
     return run.tally.file_count
 
 
-def test_links_and_times_go_both_ways(client: DfsClient, tmp_path: Path) -> None:
-    here, back = tmp_path / "here", tmp_path / "back"
-    (here / "d").mkdir(parents=True)
-    (here / "d" / "file").write_bytes(b"text")
-    (here / "d" / "file").chmod(0o750)
-    (here / "old").touch()
-    os.utime(here / "old", (-5, -5))  # before 1970: the cluster keeps that as 1970
-    (here / "link").symlink_to("d/file")
-    (here / "nowhere").symlink_to("/no/such/é")
-    assert sync(Upload, client, here) == 4
-    assert sync(Upload, client, here) == 0
+def test_links_and_times_are_copied_in_both_directions(client: DfsClient, tmp_path: Path) -> None:
+    local, back = tmp_path / "here", tmp_path / "back"
+    (local / "d").mkdir(parents=True)
+    (local / "d" / "file").write_bytes(b"text")
+    (local / "d" / "file").chmod(0o750)
+    (local / "old").touch()
+    os.utime(local / "old", (-5, -5))  # before 1970: the cluster keeps that as 1970
+    (local / "link").symlink_to("d/file")
+    (local / "nowhere").symlink_to("/no/such/é")
+    assert sync(Upload, client, local) == 4
+    assert sync(Upload, client, local) == 0
     assert sync(Download, client, back) == 4
     assert sync(Download, client, back) == 0
     assert (back / "link").read_bytes() == b"text"
     assert (back / "link").stat().st_mode & 0o777 == 0o750
     assert (back / "nowhere").readlink() == Path("/no/such/é")
-    (here / "link").unlink()
-    (here / "link").symlink_to("d")
-    (here / "nowhere").unlink()
-    (here / "nowhere").write_bytes(b"here")
-    assert sync(Upload, client, here) == 2
+    (local / "link").unlink()
+    (local / "link").symlink_to("d")
+    (local / "nowhere").unlink()
+    (local / "nowhere").write_bytes(b"here")
+    assert sync(Upload, client, local) == 2
     assert client.readlink("/t/link") == "d"
     assert sync(Download, client, back) == 2
     assert (back / "nowhere").read_bytes() == b"here"
 
 
 @pytest.mark.parametrize("part_size", [PART, CHUNK], ids=["whole", "in parts"])
-def test_a_file_gets_its_time_when_its_bytes_are_on_the_disk(
+def test_time_is_set_only_after_fsync(
     client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part_size: int
 ) -> None:
     client.put(os.urandom(PART), "/t/file", parents=True)
-    story: list[tuple[str, int]] = []
+    events: list[tuple[str, int]] = []
     fsync, utime = os.fsync, os.utime
 
     def synced(fd: int) -> None:
         fsync(fd)
-        story.append(("on disk", os.fstat(fd).st_ino))
+        events.append(("on disk", os.fstat(fd).st_ino))
 
     def timed(path: Path, **options: Any) -> None:
         utime(path, **options)
-        story.append(("has its time", path.stat().st_ino))
+        events.append(("has its time", path.stat().st_ino))
 
     monkeypatch.setattr(os, "fsync", synced)
     monkeypatch.setattr(os, "utime", timed)
     assert sync(Download, client, tmp_path / "back", part_size=part_size) == 1
     inode = (tmp_path / "back" / "file").stat().st_ino
-    assert [what for what, which in story if which == inode] == ["on disk", "has its time"]
+    assert [what for what, which in events if which == inode] == ["on disk", "has its time"]
 
 
 def test_a_file_that_was_put_without_its_time_is_not_sent_again(client: DfsClient, tmp_path: Path) -> None:
@@ -195,9 +195,9 @@ def test_a_file_that_was_put_without_its_time_is_not_sent_again(client: DfsClien
     os.utime(file, (time.time() + 60, time.time() + 60))
     assert sync(Upload, client, tmp_path / "t") == 1, "it is newer"
     os.utime(file, (5, 5))
-    assert sync(Upload, client, tmp_path / "t") == 1, "the time that is kept now is another one"
+    assert sync(Upload, client, tmp_path / "t") == 1, "the stored time differs"
     client.write_at("/t/file", 0, b"TEXT")
-    assert sync(Upload, client, tmp_path / "t") == 1, "somebody changed it there"
+    assert sync(Upload, client, tmp_path / "t") == 1, "it changed in the cluster"
 
 
 def test_an_older_file_of_the_same_size_replaces_one_that_was_put_without_its_time(
@@ -228,11 +228,11 @@ def test_a_large_file_that_grows_after_it_was_listed_arrives_whole(
     assert (tmp_path / "t" / "big").read_bytes() == DATA + b"more"
 
 
-def test_the_first_part_of_an_old_file_waits_for_the_others(client: DfsClient, source: Path, tmp_path: Path) -> None:
+def test_fresh_partial_file_of_an_old_source_does_not_expire(client: DfsClient, source: Path, tmp_path: Path) -> None:
     """Another machine may sync to the same directory meanwhile."""
     os.utime(source, (5, 5))
     with pytest.raises(KeyboardInterrupt):
-        store_large(client, source, "/t/big", entry_of(source), failing_after(PART, []), PART)
+        upload_large(client, source, "/t/big", entry_of(source), failing_after(PART, []), PART)
     (tmp_path / "other").mkdir()
     assert sync(Upload, client, tmp_path / "other", parts_since_ms=int(time.time() * 1000) - 60_000) == 0
     assert [entry.size for entry in client.list("/t")] == [PART]
@@ -252,14 +252,14 @@ def test_nothing_is_written_through_a_link_that_cannot_be_removed(
     (tmp_path / "t" / "folder").symlink_to(tmp_path / "outside")
     monkeypatch.setattr(Download, "remove", refuse)
     with run_transfer(Cli(client=client), None, in_parallel=False) as run:
-        direction = Download(run, tmp_path / "t", "/t", Wanted(deletes=True), RunOptions())
+        direction = Download(run, tmp_path / "t", "/t", PlanOptions(deletes=True), RunOptions())
         direction.execute()
     assert run.failures.count == 1
     assert (tmp_path / "outside" / "below" / "file").read_bytes() == b"the only copy"
     assert (tmp_path / "t" / "other").read_bytes() == b"new"
 
 
-def test_a_link_is_stored_before_the_files_beside_it(client: DfsClient, tmp_path: Path) -> None:
+def test_link_can_be_uploaded_before_its_parent_exists(client: DfsClient, tmp_path: Path) -> None:
     (tmp_path / "t" / "new" / "inner").mkdir(parents=True)
     (tmp_path / "t" / "new" / "inner" / "file").touch()
     (tmp_path / "t" / "new" / "inner" / "a link").symlink_to("file")
@@ -267,14 +267,14 @@ def test_a_link_is_stored_before_the_files_beside_it(client: DfsClient, tmp_path
     assert client.readlink("/t/new/inner/a link") == "file"
 
 
-def test_a_file_that_takes_the_place_of_a_link_meanwhile_is_not_lost(client: DfsClient, tmp_path: Path) -> None:
-    step = Step(Act.REPLACE, "name", Entry(Type.LINK, link="new"))  # planned while a link was there
+def test_file_that_concurrently_replaces_a_link_is_not_lost(client: DfsClient, tmp_path: Path) -> None:
+    step = Step(Action.REPLACE, "name", Entry(Type.LINK, link="new"))  # planned while a link was there
     client.put(b"the only copy", "/t/name", parents=True)
     (tmp_path / "name").write_bytes(b"the only copy")
     with run_transfer(Cli(client=client), None, in_parallel=False) as run:
-        Upload(run, tmp_path, "/t", Wanted(), RunOptions()).link(step)
+        Upload(run, tmp_path, "/t", PlanOptions(), RunOptions()).link(step)
         with pytest.raises(FileExistsError):
-            Download(run, tmp_path, "/t", Wanted(), RunOptions()).link(step)
+            Download(run, tmp_path, "/t", PlanOptions(), RunOptions()).link(step)
     assert (tmp_path / "name").read_bytes() == b"the only copy"
     client.delete("/t/name")
     (first, _) = client.list_trash()
@@ -282,7 +282,7 @@ def test_a_file_that_takes_the_place_of_a_link_meanwhile_is_not_lost(client: Dfs
     assert client.read_file("/t/name")[1] == b"the only copy"
 
 
-def test_large_files_arrive_as_sparse_as_they_are(client: DfsClient, tmp_path: Path) -> None:
+def test_large_sparse_file_stays_sparse(client: DfsClient, tmp_path: Path) -> None:
     client.put(b"begin", "/t/sparse", parents=True)
     client.truncate("/t/sparse", 16 * CHUNK)
     client.append(io.BytesIO(b"end"), "/t/sparse")
@@ -292,7 +292,7 @@ def test_large_files_arrive_as_sparse_as_they_are(client: DfsClient, tmp_path: P
     assert found.stat().st_blocks * 512 < 4 * CHUNK
 
 
-def test_a_disk_without_owners_and_modes_gets_each_file_once(
+def test_disk_without_owners_and_modes_is_not_synced_repeatedly(
     client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused: list[object] = []
@@ -312,17 +312,17 @@ def test_a_disk_without_owners_and_modes_gets_each_file_once(
     assert sync(Download, client, tmp_path / "t", part_size=4) == 0
 
 
-def test_many_small_files_go_in_bulk_with_mode_and_time(client: DfsClient, tmp_path: Path) -> None:
-    here, back = tmp_path / "here", tmp_path / "back"
+def test_bulk_transfer_preserves_mode_and_time(client: DfsClient, tmp_path: Path) -> None:
+    local, back = tmp_path / "here", tmp_path / "back"
     for number in range(BULK_FILES_MIN + 20):
-        path = here / f"{number % 7}" / f"{number}"
+        path = local / f"{number % 7}" / f"{number}"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(b"x" * number)
         path.chmod(0o600 + number % 2 * 0o100)
-    assert sync(Upload, client, here) == BULK_FILES_MIN + 20
+    assert sync(Upload, client, local) == BULK_FILES_MIN + 20
     assert sync(Download, client, back) == BULK_FILES_MIN + 20
-    for path in here.glob("*/*"):
-        copy = back / path.relative_to(here)
+    for path in local.glob("*/*"):
+        copy = back / path.relative_to(local)
         assert (copy.read_bytes(), copy.stat().st_mode) == (path.read_bytes(), path.stat().st_mode)
         assert entry_of(copy) == entry_of(path)
     assert sync(Upload, client, back) == 0

@@ -21,7 +21,7 @@ from dfs.config import DEFAULT_CONFIG
 from dfs.errors import Unsupported
 from dfs.mount import device
 from dfs.sync import remote_tree
-from dfs.sync.large_files import download_part_name, fetch_large, store_large, time_ms
+from dfs.sync.large_files import download_large, download_part_name, time_ms, upload_large
 from dfs.sync.plan import Entry, Type, part_name
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -220,7 +220,7 @@ def test_upload_does_not_resume_other_content_with_equal_crc(client: DfsClient, 
     source.write_bytes(with_own_crc(b"new!") + b"the rest")
     entry = Entry(Type.FILE, 16, time_ms(source.stat()))
     client.put(with_own_crc(b"old!"), f"/{part_name('big', entry)}")
-    store_large(client, source, "/big", entry, lambda _: None, 8)
+    upload_large(client, source, "/big", entry, lambda _: None, 8)
     assert client.read_file("/big")[1] == source.read_bytes()
 
 
@@ -228,7 +228,7 @@ def test_download_does_not_resume_other_content_with_equal_crc(client: DfsClient
     old = client.put(with_own_crc(b"old!") + b"the rest", "/big", mtime_ms=5000)
     (tmp_path / download_part_name("big", old)).write_bytes(with_own_crc(b"old!"))
     client.put(with_own_crc(b"new!") + b"the rest", "/big", mtime_ms=5000, overwrite=True)
-    fetch_large(client, "/big", tmp_path / "big", lambda _: None)
+    download_large(client, "/big", tmp_path / "big", lambda _: None)
     assert (tmp_path / "big").read_bytes() == with_own_crc(b"new!") + b"the rest"
 
 

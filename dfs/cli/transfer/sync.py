@@ -25,7 +25,7 @@ from dfs.formatting import shell_quote
 from dfs.sync.attributes import Preserve
 from dfs.sync.lock import sync_lock
 from dfs.sync.patterns import Rules
-from dfs.sync.plan import DIRECTORY, Listing, Wanted, empties_target
+from dfs.sync.plan import DIRECTORY, Listing, PlanOptions, empties_target
 
 PART_EXPIRY_S: Final = 86_400.0  # an unused partial file is removed after this time
 _REMOTE: Final = re.compile("dfs:|(hdfs|viewfs|webhdfs)://")
@@ -100,25 +100,25 @@ def sync_verb(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: bool, 
             run.tally.add(skipped=len(skipped))
             for directory in () if is_quiet else skipped:
                 run.skip(f"{directory}: skipped: this directory belongs to the cluster")
-        wanted = Wanted(
+        plan_options = PlanOptions(
             deletes=flags["delete"],
             by_content=flags["checksum"],
             rules=rules,
-            is_final=not is_upload,
-            is_sure=flags["force"],
+            is_target_local=not is_upload,
+            is_forced=flags["force"],
             specials=flags["archive"] or flags["specials"],
             parts_since_ms=int((time.time() - PART_EXPIRY_S) * 1000),
         )
-        is_checked = wanted.deletes and not wanted.is_sure
+        is_checked = plan_options.deletes and not plan_options.is_forced
         options = RunOptions(
             preserve=_preserve(flags),
             is_dry=is_dry,
             is_verbose=(flags["verbose"] or is_dry or (flags["progress"] and not is_quiet)) and not as_json,
             is_quiet=is_quiet,
-            nested_source=source_in_target(cli, local, remote, is_storing=is_upload),
+            nested_source=source_in_target(cli, local, remote, is_upload=is_upload),
             check_roots=partial(_confirm_deletion, paths, is_dry) if is_checked else None,
         )
-        (Upload if is_upload else Download)(run, local, remote, wanted, options).execute()
+        (Upload if is_upload else Download)(run, local, remote, plan_options, options).execute()
     done = ("would store", "stored") if is_upload else ("would fetch", "fetched")
     run.summary(done[not is_dry], as_json, not is_quiet, tells_removed=True, is_dry=is_dry)
     run.failures.finish()

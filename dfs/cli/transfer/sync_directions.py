@@ -25,7 +25,7 @@ from dfs.errors import AlreadyExists, DfsError, InvalidName, NotADirectory, NotF
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind, NewAttributes
 from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
-from dfs.sync.large_files import fetch_large, has_same_content, store_large, time_ms
+from dfs.sync.large_files import download_large, has_same_content, time_ms, upload_large
 from dfs.sync.local_tree import (
     LocalTree,
     WritableDirectories,
@@ -33,7 +33,18 @@ from dfs.sync.local_tree import (
     local_attributes,
     set_local_attributes,
 )
-from dfs.sync.plan import NOTHING, TIME_MS_MIN, Act, Entry, Listing, Protection, Step, Type, Wanted, plan_tree
+from dfs.sync.plan import (
+    EMPTY_LISTING,
+    TIME_MS_MIN,
+    Action,
+    Entry,
+    Listing,
+    PlanOptions,
+    Protection,
+    Step,
+    Type,
+    plan_tree,
+)
 from dfs.sync.remote_tree import RemoteAttributes, RemoteTree, list_directory, remote_attributes
 
 BULK_FILES_MIN: Final = 100  # fewer small files are downloaded one by one instead of locating the whole tree
@@ -55,12 +66,12 @@ class RunOptions(NamedTuple):
 class Direction(abc.ABC):
     """One sync run. Small files are batched as the plan yields them; workers do everything else."""
 
-    def __init__(self, run: Run, local: Path, remote: str, wanted: Wanted, options: RunOptions) -> None:
+    def __init__(self, run: Run, local: Path, remote: str, plan_options: PlanOptions, options: RunOptions) -> None:
         self.run = run
         self.client = run.cli.client
         self.local = local
         self.remote = remote
-        self.wanted = wanted
+        self.plan_options = plan_options
         self.options = options
         self.list_local = LocalTree(local)
         self.list_remote = RemoteTree(partial(self.client.list_directories, remote), self._list_remote_directory)
@@ -146,7 +157,7 @@ class Direction(abc.ABC):
                 return lister(path)
             except (OSError, DfsError) as error:
                 if lister is list_target and isinstance(error, FileNotFoundError):
-                    return NOTHING
+                    return EMPTY_LISTING
                 if not path:
                     raise
                 self._unreadable.add(path)
@@ -155,46 +166,46 @@ class Direction(abc.ABC):
 
         listers = partial(listed, list_source), partial(listed, list_target)
         failed_prefix = "/"  # a directory that could not be created: a symbolic link out of the tree may have its name
-        for step in plan_tree(*listers, self.wanted, protection, self.options.check_roots):
+        for step in plan_tree(*listers, self.plan_options, protection, self.options.check_roots):
             if step.path.startswith(failed_prefix):
                 continue
             self.report(step)
-            if step.act in (Act.SKIP, Act.KEEP, Act.CLASH):
+            if step.action in (Action.SKIP, Action.KEEP, Action.CONFLICT):
                 continue
             if not self.options.is_dry:
                 self.prepare_parent(step.path)
-            if step.act is Act.COMPARE:
+            if step.action is Action.COMPARE:
                 self.run.do(step.path, partial(self.compare, step))
             elif self.options.is_dry:
                 continue
             elif not self.prepare(step):
                 failed_prefix = f"{step.path}/"
-            elif step.act in (Act.ADD, Act.REPLACE):
+            elif step.action in (Action.ADD, Action.REPLACE):
                 if step.entry.type is not Type.FILE:
                     create = self.link if step.entry.type is Type.LINK else self.make_special
                     self.run.do(step.path, partial(create, step))
-                elif step.entry.size > self.wanted.part_size:
+                elif step.entry.size > self.plan_options.part_size:
                     self.submit(step.path, step.entry.size)
                 else:
                     yield step
 
     def report(self, step: Step) -> None:
         """Print a step if requested. Count skipped entries, and in a dry run the planned changes."""
-        tally, is_file = self.run.tally, step.act in (Act.ADD, Act.REPLACE)
-        if step.act is Act.SKIP:
+        tally, is_file = self.run.tally, step.action in (Action.ADD, Action.REPLACE)
+        if step.action is Action.SKIP:
             tally.add(skipped=1)
             if self.options.is_verbose:
                 hint = "" if step.entry.type is Type.OTHER else "; -a or -D copies it"
                 self.run.skip(f"{step.path}: skipped: it is a {step.entry.type.value}{hint}")
-        elif step.act is Act.KEEP:
+        elif step.action is Action.KEEP:
             tally.add(skipped=1)
             if not self.options.is_quiet:
                 self.run.skip(f"{step.path}: not deleted: {step.reason}")
-        elif step.act is Act.CLASH:
+        elif step.action is Action.CONFLICT:
             self.run.failed(step.path, LocalError(f"cannot replace {step.path!r}: {step.reason}"))
-        elif is_file or step.act in (Act.MAKE, Act.REMOVE):
+        elif is_file or step.action in (Action.MAKE, Action.REMOVE):
             is_directory = Type.DIRECTORY in (step.entry.type, step.old.type if step.old else None)
-            self._print(step.act.value, step.path, is_directory=is_directory)
+            self._print(step.action.value, step.path, is_directory=is_directory)
             if self.options.is_dry:
                 tally.add(files=is_file, size=step.entry.size, removed=step.old is not None)
 
@@ -205,24 +216,24 @@ class Direction(abc.ABC):
 
     def prepare(self, step: Step) -> bool:
         """Remove the old entry and create a directory, as the step requires; return whether that succeeded."""
-        if step.act in (Act.REMOVE, Act.FORGET) and not self.wanted.is_final:
+        if step.action in (Action.REMOVE, Action.EXPIRE) and not self.plan_options.is_target_local:
             self.run.do(step.path, partial(self._remove_and_count, step))
             return True
         with self.run.failures.catch():
             if step.old is not None:
                 self._remove_and_count(step)
-            if step.act is Act.MAKE:
+            if step.action is Action.MAKE:
                 self.make(step)
             return True
         return False
 
     def _remove_and_count(self, step: Step) -> None:
         assert step.old is not None, "the step has an entry to remove"
-        if step.act is Act.REMOVE and self.has_source(step.path):
-            self.report(Step(Act.KEEP, step.path, reason="the source has this name in a different spelling"))
+        if step.action is Action.REMOVE and self.has_source(step.path):
+            self.report(Step(Action.KEEP, step.path, reason="the source has this name in a different spelling"))
             return
-        self.remove(step.path, step.old, is_part=step.act is Act.FORGET)
-        self.run.tally.add(removed=step.act is not Act.FORGET)
+        self.remove(step.path, step.old, is_part=step.action is Action.EXPIRE)
+        self.run.tally.add(removed=step.action is not Action.EXPIRE)
 
     def submit(self, path: str, size: int) -> None:
         """Queue the transfer of one file."""
@@ -231,10 +242,10 @@ class Direction(abc.ABC):
     def compare(self, step: Step) -> None:
         """Transfer a file of equal size if its content differs; otherwise copy only its time."""
         if not has_same_content(self.client, self.remote_path(step.path), self.local / step.path):
-            self.report(step._replace(act=Act.REPLACE))
+            self.report(step._replace(action=Action.REPLACE))
             if not self.options.is_dry:
                 self.send(step.path, step.entry.size)
-        elif not step.has_time and not self.options.is_dry:
+        elif not step.has_same_time and not self.options.is_dry:
             self.set_time(step.path, step.entry.time_ms)
 
     # --- the attribute pass
@@ -255,7 +266,7 @@ class Direction(abc.ABC):
         local = partial(self._list_attributes, lambda path: list_local_attributes(self.local / path))
         remote = partial(self._list_attributes, RemoteAttributes(self.client, self.remote))
         sides = ((local_root, remote_root), local, remote) if is_upload else ((remote_root, local_root), remote, local)
-        for update in plan_attributes(*sides, self.options.preserve, self.wanted.rules):
+        for update in plan_attributes(*sides, self.options.preserve, self.plan_options.rules):
             if update.changes != NewAttributes(mtime_us=update.changes.mtime_us):  # a time alone is not worth a line
                 self._print("attrs", update.path, is_directory=update.is_directory)
             if not self.options.is_dry:
@@ -325,8 +336,8 @@ class Upload(Direction):
         source, target = self.local / path, self.remote_path(path)
         status = source.stat()
         entry = Entry(Type.FILE, status.st_size, time_ms(status))
-        if entry.size > self.wanted.part_size:
-            store_large(self.client, source, target, entry, self.run.advance, self.wanted.part_size)
+        if entry.size > self.plan_options.part_size:
+            upload_large(self.client, source, target, entry, self.run.advance, self.plan_options.part_size)
         else:
             self.client.put(
                 source,
@@ -341,7 +352,7 @@ class Upload(Direction):
 
     def link(self, step: Step) -> None:
         link = self.remote_path(step.path)
-        if step.act is Act.REPLACE:
+        if step.action is Action.REPLACE:
             self.client.delete(link)  # to the trash: a file may have replaced the link since it was listed
         try:
             self.client.symlink(step.entry.link, link)
@@ -386,8 +397,8 @@ class Upload(Direction):
 class Download(Direction):
     """A sync from the cluster to a local directory."""
 
-    def __init__(self, run: Run, local: Path, remote: str, wanted: Wanted, options: RunOptions) -> None:
-        super().__init__(run, local, remote, wanted, options)
+    def __init__(self, run: Run, local: Path, remote: str, plan_options: PlanOptions, options: RunOptions) -> None:
+        super().__init__(run, local, remote, plan_options, options)
         self._writable = WritableDirectories()
 
     def execute(self) -> None:
@@ -416,7 +427,7 @@ class Download(Direction):
 
     def protection(self, path: str, kind: Type) -> str:
         """Protect what an upload cannot copy: the cluster has no backup of it."""
-        if not self.wanted.transfers(kind):
+        if not self.plan_options.transfers(kind):
             return f"it is a {kind.value}, which an upload skips"
         if not self._is_valid_name(path):
             return "the cluster cannot store its name"
@@ -472,8 +483,8 @@ class Download(Direction):
 
     def send(self, path: str, size: int) -> None:
         source, target = self.remote_path(path), self._local_path(path)
-        if size > self.wanted.part_size:
-            status = fetch_large(self.client, source, target, self.run.advance)
+        if size > self.plan_options.part_size:
+            status = download_large(self.client, source, target, self.run.advance)
         else:
             status = self.client.get(source, target, overwrite=True, progress=self.run.advance)
             settle(target)
@@ -482,7 +493,7 @@ class Download(Direction):
 
     def link(self, step: Step) -> None:
         target = self._local_path(step.path)
-        if step.act is Act.REPLACE and target.is_symlink():  # a file that has replaced the link is not removed
+        if step.action is Action.REPLACE and target.is_symlink():  # a file that has replaced the link is not removed
             target.unlink()
         target.symlink_to(step.entry.link)
         self.run.tally.add(files=1)

@@ -1,4 +1,4 @@
-"""Does `dfs sync` do what users of rsync and rclone expect, and say what it did not do?"""
+"""The operands, options and messages of `dfs sync`."""
 
 from __future__ import annotations
 
@@ -42,24 +42,24 @@ def photos(tmp_path: Path) -> Path:
         (("./dfs:x", "hdfs://n/p"), ("./dfs:x", "hdfs://n/p", True)),
     ],
 )
-def test_the_side_in_the_cluster_is_marked(typed: tuple[str, str], found: tuple[str, str, bool]) -> None:
+def test_prefix_marks_the_cluster_side(typed: tuple[str, str], found: tuple[str, str, bool]) -> None:
     assert parse_operands(typed) == found
 
 
-def test_what_is_not_clear_is_refused_with_both_ways(run: Run, photos: Path) -> None:
+def test_ambiguous_operands_are_refused_with_both_suggestions(run: Run, photos: Path) -> None:
     refused = run("sync", "photos", "/p")
     assert refused.exit_code == 2
     assert "`dfs sync photos dfs:/p` uploads, `dfs sync dfs:photos /p` downloads" in refused.stderr
     assert "dfs cp -r" in run("sync", "dfs:/a", "dfs:/b").stderr
 
 
-def test_only_what_changed_is_sent(run: Run, photos: Path, client: MemoryClient) -> None:
+def test_only_changed_files_are_copied(run: Run, photos: Path, client: MemoryClient) -> None:
     assert run("sync", "photos", "dfs:/p").stdout.startswith("stored 2 files")
     (photos / "cat.jpg").write_bytes(b"miau miau")
     client.put(io.BytesIO(b"x"), "/p/other")
-    told = run("sync", "-nv", "--delete", photos, "dfs:/p").stdout.splitlines()
-    assert told[:2] == ["changed  cat.jpg", "delete   other"]
-    assert told[2].startswith("would store 1 file")
+    result = run("sync", "-nv", "--delete", photos, "dfs:/p").stdout.splitlines()
+    assert result[:2] == ["changed  cat.jpg", "delete   other"]
+    assert result[2].startswith("would store 1 file")
     assert client.exists("/p/other")
     counts = json.loads(run("sync", "--json", "--delete", photos, "dfs:/p").stdout)
     assert (counts["file_count"], counts["size"], counts["removed_count"]) == (1, 9, 1)
@@ -67,7 +67,7 @@ def test_only_what_changed_is_sent(run: Run, photos: Path, client: MemoryClient)
     assert run("sync", "-rlzq", "--progress", photos, "dfs:/p").output == ""
 
 
-def test_there_and_back_again_keeps_the_times(run: Run, photos: Path, tmp_path: Path) -> None:
+def test_round_trip_preserves_times(run: Run, photos: Path, tmp_path: Path) -> None:
     os.utime(photos / "cat.jpg", (5, 5))
     run("sync", photos, "dfs:/p")
     run("sync", "dfs:/p", "back")
@@ -75,11 +75,11 @@ def test_there_and_back_again_keeps_the_times(run: Run, photos: Path, tmp_path: 
     assert run("sync", "back", "dfs:/p").stdout.startswith("stored 0 files")
 
 
-def test_with_checksum_contents_decide(run: Run, photos: Path, client: MemoryClient) -> None:
+def test_checksum_option_compares_content(run: Run, photos: Path, client: MemoryClient) -> None:
     run("sync", photos, "dfs:/p")
-    facts = (photos / "cat.jpg").stat()
+    stats = (photos / "cat.jpg").stat()
     (photos / "cat.jpg").write_bytes(b"MIAU")
-    os.utime(photos / "cat.jpg", ns=(facts.st_atime_ns, facts.st_mtime_ns))
+    os.utime(photos / "cat.jpg", ns=(stats.st_atime_ns, stats.st_mtime_ns))
     os.utime(photos / "2026" / "dog.jpg", (5, 5))
     assert run("sync", photos, "dfs:/p", "-n").stdout.startswith("changed  2026/dog.jpg")
     assert run("sync", photos, "dfs:/p", "-cn").stdout.startswith("changed  cat.jpg\nwould store 1 file")
@@ -98,7 +98,7 @@ def test_an_empty_source_deletes_nothing_unless_forced(run: Run, photos: Path, t
     assert run("ls", "/p").stdout == ""
 
 
-def test_a_home_is_not_deleted_by_a_wrong_target(run: Run, photos: Path, tmp_path: Path) -> None:
+def test_delete_refuses_an_unrelated_local_target(run: Run, photos: Path, tmp_path: Path) -> None:
     run("sync", photos, "dfs:/p")
     (tmp_path / "home").mkdir()
     (tmp_path / "home" / "thesis").touch()
@@ -108,7 +108,7 @@ def test_a_home_is_not_deleted_by_a_wrong_target(run: Run, photos: Path, tmp_pat
     assert [path.name for path in (tmp_path / "home").iterdir()] == ["thesis"]
 
 
-def test_a_file_where_a_directory_is_stays_unless_deleting(run: Run, photos: Path, client: MemoryClient) -> None:
+def test_directory_replaces_file_only_with_delete(run: Run, photos: Path, client: MemoryClient) -> None:
     client.put(io.BytesIO(b"x"), "/p/2026", parents=True)
     refused = run("sync", photos, "dfs:/p")
     assert refused.exit_code == 1
@@ -118,24 +118,24 @@ def test_a_file_where_a_directory_is_stays_unless_deleting(run: Run, photos: Pat
     assert client.exists("/p/2026/dog.jpg")
 
 
-def test_names_that_the_cluster_cannot_hold_are_told(run: Run, photos: Path, client: MemoryClient) -> None:
+def test_invalid_names_are_reported(run: Run, photos: Path, client: MemoryClient) -> None:
     (photos / os.fsdecode(b"caf\xe9")).touch()
-    told = run("sync", photos, "dfs:/p")
-    assert told.exit_code == 1
-    assert "caf\\udce9" in told.stderr
+    result = run("sync", photos, "dfs:/p")
+    assert result.exit_code == 1
+    assert "caf\\udce9" in result.stderr
     assert client.exists("/p/cat.jpg")
 
 
-def test_a_file_that_changes_while_it_is_read_is_told(run: Run, photos: Path, client: MemoryClient) -> None:
+def test_file_changed_during_upload_is_reported(run: Run, photos: Path, client: MemoryClient) -> None:
     client.faults["/p/cat.jpg"] = Conflict("'cat.jpg' changed while it was read")
-    told = run("sync", photos, "dfs:/p")
-    assert told.exit_code == 1
-    assert "changed while it was read" in told.stderr
+    result = run("sync", photos, "dfs:/p")
+    assert result.exit_code == 1
+    assert "changed while it was read" in result.stderr
     client.faults.clear()
     assert run("sync", photos, "dfs:/p").stdout.startswith("stored 1 file")
 
 
-def test_the_same_sync_does_not_run_twice_at_once(run: Run, photos: Path) -> None:
+def test_identical_syncs_do_not_run_concurrently(run: Run, photos: Path) -> None:
     with sync_lock(f"None /p {photos}"):
         refused = run("sync", photos, "dfs:/p")
         assert refused.exit_code == 1
@@ -144,7 +144,7 @@ def test_the_same_sync_does_not_run_twice_at_once(run: Run, photos: Path) -> Non
     assert run("sync", photos, "dfs:/p").exit_code == 0
 
 
-def test_rsync_users_write_their_patterns(run: Run, photos: Path, client: MemoryClient) -> None:
+def test_include_and_exclude_apply_in_order(run: Run, photos: Path, client: MemoryClient) -> None:
     (photos / "cat.txt").touch()
     run("sync", "--include=*/", "--include", "*.jpg", "--exclude=*", photos, "dfs:/p")
     assert [path for path, _ in client.walk("/p")] == ["/p/2026", "/p/2026/dog.jpg", "/p/cat.jpg"]

@@ -1,4 +1,4 @@
-"""Do whole directories in columns tell what plain listings tell, on both sides of a sync?"""
+"""The fast listings of both sides agree with plain listings."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from dfs.master.state.nodes import Directory, File
 from dfs.net.messages import ListDirectoriesReply
 from dfs.net.parts import ListedDirectory
 from dfs.sync import local_tree
-from dfs.sync.local_tree import LocalTree, looked_at
-from dfs.sync.plan import DIRECTORY, OTHER, Entry, Listing, Type, directories_of_both
-from dfs.sync.remote_tree import RemoteTree, rows_of
+from dfs.sync.local_tree import LocalTree, scan_directory
+from dfs.sync.plan import DIRECTORY, OTHER, Entry, Listing, Type, subdirectories_if_equal
+from dfs.sync.remote_tree import RemoteTree, listing_from_columns
 
-Shape = dict[str, "int | Shape"]  # a name: a file's size, or what is in a directory
+Shape = dict[str, "int | Shape"]  # maps a name to a file size or a subtree
 
 NAMES = st.sampled_from(["a", "a.b", "a b", "b", "é", "-", "ab"])
 SHAPES: st.SearchStrategy[Shape] = st.recursive(
@@ -47,7 +47,7 @@ def tree_of(shape: Shape) -> Directory:
 
 
 def listings(shape: Shape, path: str = "") -> Iterator[tuple[str, Listing]]:
-    """Yield all directories in their order: the judge."""
+    """Yield all directories in order: the reference model."""
     yield (
         path,
         {
@@ -62,34 +62,34 @@ def listings(shape: Shape, path: str = "") -> Iterator[tuple[str, Listing]]:
 
 @settings(max_examples=60, deadline=None)
 @given(SHAPES, st.integers(1, 200), st.data())
-def test_pages_of_any_size_tell_every_directory_once(shape: Shape, size: int, data: st.DataObject) -> None:
-    root, told, start = tree_of(shape), [], ""
+def test_pages_of_any_size_list_every_directory_once(shape: Shape, size: int, data: st.DataObject) -> None:
+    root, result, start = tree_of(shape), [], ""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(directory_walk, "PAGE_SIZE", size)
-        while not told or start:
+        while not result or start:
             page, start = directories_page(root, start)
-            told += page
-        assert [(each.path, dict(rows_of(each))) for each in told] == list(listings(shape))
-        gone = data.draw(NAMES)  # a place that has gone: what comes behind it is next
+            result += page
+        assert [(each.path, dict(listing_from_columns(each))) for each in result] == list(listings(shape))
+        gone = data.draw(NAMES)  # a page that starts at a removed path continues after it
         behind = [path for path, _ in listings(shape) if path.split("/") > [gone, "gone"]]
         found = directories_page(root, f"{gone}/gone")[0]
         assert [each.path for each in found] == behind[: len(found)]
         assert bool(found) == bool(behind)
 
 
-def test_links_and_times_are_told_as_by_a_listing() -> None:
+def test_pages_include_links_and_times() -> None:
     root = Directory(1, 0, 0)
     root.entries.add("link", File(1, 1, 0, 0, Attributes(LINK_MODE, 0, 0, 3, b"to/\xc3\xa9"), 0, b""))
     root.entries.add("made", File(7, 7, 9_000, 9_000, plain(FILE_MODE, 0, 0, 3), 4, b""))
     root.entries.add("put", file_of(4, 0))
-    assert dict(rows_of(directories_page(root, "")[0][0])) == {
+    assert dict(listing_from_columns(directories_page(root, "")[0][0])) == {
         "link": Entry(Type.LINK, link="to/é"),
-        "made": Entry(Type.FILE, 4, 9, is_dated=False),
+        "made": Entry(Type.FILE, 4, 9, has_content_time=False),
         "put": Entry(Type.FILE, 4, 1),
     }
 
 
-def test_a_directory_of_too_many_entries_is_left_to_its_own_listing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_directory_is_listed_separately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(directory_walk, "ENTRIES_MAX", 2)
     shape: Shape = {"long": {"a": 1, "b": 1, "c": 1}, "short": {"a": 1}}
     remote = RemoteTree(
@@ -100,7 +100,7 @@ def test_a_directory_of_too_many_entries_is_left_to_its_own_listing(monkeypatch:
     assert dict(remote("short")) == {"a": Entry(Type.FILE, 1, 5)}
 
 
-def test_what_is_left_out_is_not_fetched_and_failures_are_told() -> None:
+def test_skipped_pages_are_not_fetched_and_errors_are_raised() -> None:
     asked: list[str] = []
 
     def fetch(start: str) -> ListDirectoriesReply:
@@ -114,17 +114,17 @@ def test_what_is_left_out_is_not_fetched_and_failures_are_told() -> None:
     remote = RemoteTree(fetch, lambda path, _: {path: OTHER})
     assert remote("") == {}
     assert remote("x") == {}
-    assert asked == ["", "b", "x"], "the page between came ahead; the rest of it was skipped"
+    assert asked == ["", "b", "x"], "the prefetched page was skipped"
     assert remote("y") == {"y": OTHER}
     assert remote("x2") == {}
     with pytest.raises(ConnectionFailed):
-        remote("z")  # the page that came ahead
-    assert remote("z2") == {}, "the cluster is there again"
+        remote("z")  # the prefetched page
+    assert remote("z2") == {}, "the cluster is reachable again"
 
 
 @pytest.mark.parametrize("count", [0, 1, 5])
-def test_many_local_files_are_listed_as_one_by_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    monkeypatch.setattr(local_tree, "PIECE", 2)
+def test_statx_fast_path_agrees_with_scandir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    monkeypatch.setattr(local_tree, "STATX_BATCH_SIZE", 2)
     for number in range(count):
         (tmp_path / f"é{number}").write_bytes(bytes(number))
         os.utime(tmp_path / f"é{number}", ns=(0, (number - 1) * 1_500_000_001))
@@ -132,9 +132,9 @@ def test_many_local_files_are_listed_as_one_by_one(tmp_path: Path, monkeypatch: 
     tree = LocalTree(tmp_path)
     folder = os.open(tmp_path, os.O_RDONLY)
     try:
-        assert tree("").facts == looked_at(folder).facts
-        assert tree("inner").facts == {}
-        assert directories_of_both(tree(""), looked_at(folder)) == ["inner"]
+        assert tree("").stats == scan_directory(folder).stats
+        assert tree("inner").stats == {}
+        assert subdirectories_if_equal(tree(""), scan_directory(folder)) == ["inner"]
         (tmp_path / "link").symlink_to("inner")
         os.mkfifo(tmp_path / "pipe")
         found = tree("")
@@ -150,7 +150,7 @@ def test_many_local_files_are_listed_as_one_by_one(tmp_path: Path, monkeypatch: 
         tree("missing")
 
 
-def test_a_file_that_goes_while_it_is_listed_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_removed_during_listing_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "there").touch()
     monkeypatch.setattr(local_tree.os, "listdir", lambda _: [b"gone", b"there"])
     assert list(LocalTree(tmp_path)("")) == ["there"]

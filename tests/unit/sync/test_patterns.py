@@ -49,9 +49,9 @@ PATTERNS = [
 ]
 
 
-@pytest.mark.parametrize(("pattern", "path", "is_directory", "is_out"), PATTERNS)
-def test_a_pattern_means_what_it_means_to_rsync(pattern: str, path: str, is_directory: bool, is_out: bool) -> None:
-    assert Rules([Rule(pattern, False)]).leaves_out(path, is_directory=is_directory) is is_out
+@pytest.mark.parametrize(("pattern", "path", "is_directory", "is_excluded"), PATTERNS)
+def test_pattern_matches_as_in_rsync(pattern: str, path: str, is_directory: bool, is_excluded: bool) -> None:
+    assert Rules([Rule(pattern, False)]).leaves_out(path, is_directory=is_directory) is is_excluded
 
 
 def test_the_first_rule_that_matches_decides() -> None:

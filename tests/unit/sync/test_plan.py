@@ -1,4 +1,4 @@
-"""Does a sync end with two trees that are alike, whatever was there and wherever it was interrupted?"""
+"""A sync makes any two trees equal, also after an interruption at any point."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from dfs.errors import ConnectionFailed, DfsError
 from dfs.net.parts import Kind
 from dfs.sync.large_files import download_part_name
 from dfs.sync.patterns import Rule, Rules
-from dfs.sync.plan import DIRECTORY, Entry, Type, Wanted, part_name, plan_tree
+from dfs.sync.plan import DIRECTORY, Entry, PlanOptions, Type, part_name, plan_tree
 from dfs.testing.memory_client import START_MS, MemoryClient
 
-Tree = dict[str, Any]  # names to contents, or to trees
+Tree = dict[str, Any]  # maps a name to file content or a subtree
 
 NAMES = st.sampled_from(["a", "b", "a b", "a-b", "é", "line\nbreak", ".x"])
 TREES = st.dictionaries(
@@ -32,11 +32,11 @@ TREES = st.dictionaries(
     st.recursive(st.binary(max_size=9), lambda below: st.dictionaries(NAMES, below, max_size=4), max_leaves=12),
     max_size=5,
 )
-PART_SIZE = 4  # bytes: some of the files are large ones
+PART_SIZE = 4  # bytes; small, so that some files are transferred in parts
 
 
-class Broken(MemoryClient):
-    """Loses its cluster after so many calls."""
+class FailingClient(MemoryClient):
+    """A client whose connection fails after a given number of calls."""
 
     calls_left = 1 << 30
 
@@ -47,21 +47,21 @@ class Broken(MemoryClient):
             raise ConnectionFailed("the cluster has gone")
 
 
-class Clock:
-    """Gives each new local file a time that no other has: a sync trusts size and time."""
+class TreeWriter:
+    """Write local files with distinct times, since a sync compares size and time."""
 
     def __init__(self) -> None:
         self.now_s = START_MS / 1000 - 1_000_000
 
-    def write(self, folder: Path, tree: Tree) -> None:
-        folder.mkdir(exist_ok=True)
+    def write(self, directory: Path, tree: Tree) -> None:
+        directory.mkdir(exist_ok=True)
         for name, content in tree.items():
             if isinstance(content, bytes):
-                (folder / name).write_bytes(content)
+                (directory / name).write_bytes(content)
                 self.now_s += 1
-                os.utime(folder / name, (self.now_s, self.now_s))
+                os.utime(directory / name, (self.now_s, self.now_s))
             else:
-                self.write(folder / name, content)
+                self.write(directory / name, content)
 
 
 def store(client: MemoryClient, path: str, tree: Tree) -> None:
@@ -73,24 +73,24 @@ def store(client: MemoryClient, path: str, tree: Tree) -> None:
             store(client, f"{path}/{name}", content)
 
 
-def here(folder: Path) -> Tree:
-    return {path.name: here(path) if path.is_dir() else path.read_bytes() for path in folder.iterdir()}
+def local_tree(directory: Path) -> Tree:
+    return {path.name: local_tree(path) if path.is_dir() else path.read_bytes() for path in directory.iterdir()}
 
 
-def there(client: MemoryClient, path: str) -> Tree:
+def remote_tree(client: MemoryClient, path: str) -> Tree:
     return {
-        entry.path: there(client, f"{path}/{entry.path}")
+        entry.path: remote_tree(client, f"{path}/{entry.path}")
         if entry.kind is Kind.DIRECTORY
         else b"".join(client.read(f"{path}/{entry.path}"))
         for entry in client.list(path)
     }
 
 
-def sync(kind: type[Direction], client: MemoryClient, folder: Path, **wanted: Any) -> int:
+def sync(kind: type[Direction], client: MemoryClient, directory: Path, **plan_options: Any) -> int:
     """Run one sync; return how many files it sent."""
-    todo = Wanted(**{"deletes": True, "is_sure": True, "part_size": PART_SIZE, **wanted})
+    plan_options = PlanOptions(**{"deletes": True, "is_forced": True, "part_size": PART_SIZE, **plan_options})
     with run_transfer(Cli(client=cast(DfsClient, client)), None, in_parallel=False) as run:
-        direction = kind(run, folder, "/t", todo, RunOptions())
+        direction = kind(run, directory, "/t", plan_options, RunOptions())
         direction.copy_content()
     assert not run.failures.count
     return run.tally.file_count
@@ -98,56 +98,57 @@ def sync(kind: type[Direction], client: MemoryClient, folder: Path, **wanted: An
 
 @given(TREES, TREES, st.integers(0, 40), st.booleans())
 @settings(max_examples=100, deadline=None)
-def test_any_two_trees_become_alike_after_any_interruption(
-    source: Tree, target: Tree, calls: int, is_storing: bool
+def test_any_two_trees_become_equal_after_any_interruption(
+    source: Tree, target: Tree, calls: int, is_upload: bool
 ) -> None:
     with tempfile.TemporaryDirectory() as name:
-        client, folder = Broken(), Path(name) / "t"
-        Clock().write(folder, source if is_storing else target)
-        store(client, "/t", target if is_storing else source)
-        kind = Upload if is_storing else Download
+        client, directory = FailingClient(), Path(name) / "t"
+        TreeWriter().write(directory, source if is_upload else target)
+        store(client, "/t", target if is_upload else source)
+        kind = Upload if is_upload else Download
         client.calls_left = calls
         try:
-            sync(kind, client, folder)
+            sync(kind, client, directory)
         except DfsError:
             pass
         client.calls_left = 1 << 30
-        sync(kind, client, folder)
-        assert here(folder) == there(client, "/t") == source
-        assert sync(kind, client, folder) == 0, "nothing is sent twice"
+        sync(kind, client, directory)
+        assert local_tree(directory) == remote_tree(client, "/t") == source
+        assert sync(kind, client, directory) == 0, "nothing is sent twice"
 
 
-def test_a_store_in_parts_goes_on_where_it_stopped(tmp_path: Path) -> None:
-    client = Broken()
-    Clock().write(tmp_path / "t", {"big": b"0123456789ab"})
+def test_interrupted_upload_resumes(tmp_path: Path) -> None:
+    client = FailingClient()
+    TreeWriter().write(tmp_path / "t", {"big": b"0123456789ab"})
     client.calls_left = 5
     with pytest.raises(ConnectionFailed):
         sync(Upload, client, tmp_path / "t")
     client.calls_left = 1 << 30
-    (waiting,) = there(client, "/t").values()
-    assert 0 < len(waiting) < 12
+    (partial_file,) = remote_tree(client, "/t").values()
+    assert 0 < len(partial_file) < 12
     client.calls.clear()
     assert sync(Upload, client, tmp_path / "t") == 1
-    assert there(client, "/t") == {"big": b"0123456789ab"}
+    assert remote_tree(client, "/t") == {"big": b"0123456789ab"}
     assert (
-        len([call for call in client.calls if call.startswith(("put", "write_at"))]) == (12 - len(waiting)) / PART_SIZE
+        len([call for call in client.calls if call.startswith(("put", "write_at"))])
+        == (12 - len(partial_file)) / PART_SIZE
     )
 
 
-def test_parts_of_another_content_are_not_gone_on_with(tmp_path: Path) -> None:
+def test_partial_upload_with_other_content_is_discarded(tmp_path: Path) -> None:
     client = MemoryClient()
-    Clock().write(tmp_path / "t", {"big": b"0123456789ab"})
+    TreeWriter().write(tmp_path / "t", {"big": b"0123456789ab"})
     facts = (tmp_path / "t" / "big").stat()
     entry = Entry(Type.FILE, facts.st_size, facts.st_mtime_ns // 1_000_000)
     client.put(io.BytesIO(b"9999"), f"/t/{part_name('big', entry)}", parents=True)
     client.put(io.BytesIO(b"9999"), "/t/.gone.0123456789ab.dfs-part")
     assert sync(Upload, client, tmp_path / "t", deletes=False) == 1
-    assert there(client, "/t") == {"big": b"0123456789ab", ".gone.0123456789ab.dfs-part": b"9999"}
+    assert remote_tree(client, "/t") == {"big": b"0123456789ab", ".gone.0123456789ab.dfs-part": b"9999"}
     sync(Upload, client, tmp_path / "t", deletes=False, parts_since_ms=1 << 50)
-    assert there(client, "/t") == {"big": b"0123456789ab"}
+    assert remote_tree(client, "/t") == {"big": b"0123456789ab"}
 
 
-def test_half_fetched_files_are_gone_on_with_only_when_they_are_right(tmp_path: Path) -> None:
+def test_partial_download_is_resumed_only_if_intact(tmp_path: Path) -> None:
     client = MemoryClient()
     store(client, "/t", {"right": b"0123456789ab", "wrong": b"0123456789ab"})
     (tmp_path / "t").mkdir()
@@ -156,40 +157,36 @@ def test_half_fetched_files_are_gone_on_with_only_when_they_are_right(tmp_path: 
         (tmp_path / "t" / name).write_bytes(b"01234" if status.path == "right" else b"99999")
     client.calls.clear()
     assert sync(Download, client, tmp_path / "t") == 2
-    assert here(tmp_path / "t") == {"right": b"0123456789ab", "wrong": b"0123456789ab"}
+    assert local_tree(tmp_path / "t") == {"right": b"0123456789ab", "wrong": b"0123456789ab"}
     assert "read(5, 7) /t/right" in client.calls
     assert "read(0, 12) /t/wrong" in client.calls
 
 
-def test_a_name_that_the_source_takes_for_another_one_is_not_removed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_case_insensitive_source_does_not_cause_deletion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     client, both = MemoryClient(), {"A": b"1", "a": b"2"}
     store(client, "/t", both)
-    Clock().write(tmp_path / "t", {"A": b"1"})
+    TreeWriter().write(tmp_path / "t", {"A": b"1"})
     with monkeypatch.context() as patch:
-        patch.setattr(os.path, "lexists", lambda path: Path(path).name in both)  # as on a disk for Windows
+        patch.setattr(os.path, "lexists", lambda path: Path(path).name in both)  # a case-insensitive disk
         sync(Upload, client, tmp_path / "t")
-    assert there(client, "/t") == both
+    assert remote_tree(client, "/t") == both
     sync(Upload, client, tmp_path / "t")
-    assert there(client, "/t") == {"A": b"1"}
+    assert remote_tree(client, "/t") == {"A": b"1"}
 
 
-def test_a_name_that_goes_makes_room_for_one_that_the_disk_takes_for_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_local_removals_precede_creations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     client, done = MemoryClient(), []
     store(client, "/t", {"A": {"x": b"1"}})
-    Clock().write(tmp_path / "t", {"a": {"x": b"1"}})
+    TreeWriter().write(tmp_path / "t", {"a": {"x": b"1"}})
     monkeypatch.setattr(Download, "make", lambda _, step: done.append(f"make {step.path}"))
     monkeypatch.setattr(Download, "remove", lambda _, path, __, **___: done.append(f"remove {path}"))
     monkeypatch.setattr(Download, "send", lambda _, path, __: done.append(f"fetch {path}"))
-    monkeypatch.setattr(Run, "do", lambda _, __, task: done.append(task))  # done some time
-    sync(Download, client, tmp_path / "t", part_size=100, is_final=True)
+    monkeypatch.setattr(Run, "do", lambda _, __, task: done.append(task))  # queued, never run
+    sync(Download, client, tmp_path / "t", part_size=100, is_target_local=True)
     assert done[:2] == ["remove a", "make A"]
 
 
-def test_many_files_are_fetched_in_bulk(tmp_path: Path) -> None:
+def test_many_files_are_downloaded_in_bulk(tmp_path: Path) -> None:
     client = MemoryClient()
     tree: Tree = {f"{number}": {f"{n}": b"x" for n in range(9)} for number in range(2 * BULK_FILES_MIN // 9)}
     store(client, "/t", tree)
@@ -197,20 +194,20 @@ def test_many_files_are_fetched_in_bulk(tmp_path: Path) -> None:
     (tmp_path / "t" / "3" / "4").write_bytes(b"other")
     count = sync(Download, client, tmp_path / "t", part_size=100)
     assert count == 9 * len(tree)
-    assert here(tmp_path / "t") == tree
+    assert local_tree(tmp_path / "t") == tree
 
 
-def test_what_is_excluded_is_neither_sent_nor_removed(tmp_path: Path) -> None:
+def test_excluded_paths_are_neither_copied_nor_removed(tmp_path: Path) -> None:
     client = MemoryClient()
     store(client, "/t", {"old": {"x.db": b"1", "y": b"2"}, "gone": {"z": b"3"}, "x.db": b"4"})
-    Clock().write(tmp_path / "t", {"new": b"5", "new.db": b"6"})
+    TreeWriter().write(tmp_path / "t", {"new": b"5", "new.db": b"6"})
     sync(Upload, client, tmp_path / "t", rules=Rules([Rule("*.db", False)]))
-    assert there(client, "/t") == {"old": {"x.db": b"1"}, "x.db": b"4", "new": b"5"}
+    assert remote_tree(client, "/t") == {"old": {"x.db": b"1"}, "x.db": b"4", "new": b"5"}
 
 
 @given(TREES, TREES, st.lists(st.builds(Rule, st.sampled_from(["a", "a/", "/b", "a/*", "*", "é"]), st.booleans())))
 @settings(max_examples=100, deadline=None)
-def test_a_plan_with_rules_touches_nothing_that_is_left_out(source: Tree, target: Tree, typed: list[Rule]) -> None:
+def test_plan_never_touches_excluded_paths(source: Tree, target: Tree, typed: list[Rule]) -> None:
     rules = Rules(typed)
 
     def listing(tree: Tree, path: str) -> dict[str, Entry]:
@@ -218,8 +215,8 @@ def test_a_plan_with_rules_touches_nothing_that_is_left_out(source: Tree, target
             tree = tree[name]
         return {n: Entry(Type.FILE, len(c), 1) if isinstance(c, bytes) else DIRECTORY for n, c in tree.items()}
 
-    wanted = Wanted(deletes=True, is_sure=True, rules=rules)
-    for step in plan_tree(partial(listing, source), partial(listing, target), wanted):
+    plan_options = PlanOptions(deletes=True, is_forced=True, rules=rules)
+    for step in plan_tree(partial(listing, source), partial(listing, target), plan_options):
         names = step.path.split("/")
         for depth in range(1, len(names)):
             assert not rules.leaves_out("/".join(names[:depth]), is_directory=True)
