@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 LEVEL_FIRST: Final = 1  # what commit a39331f understands, which tells no level
-LEVEL: Final = 2  # adds: the level itself (`RaiseLevel`), and handshakes that name a place (`LEVEL_BOUND_HELLO`)
+LEVEL: Final = 3  # the newest level that this program supports
 LEVEL_WRITERS: Final = 2  # from here on chunks name their writers, who can give them up (dfs.master.state.sessions)
 LEVEL_NAMES: Final = 2  # from here on no directory is put where what is in it has too long a name
 LEVEL_IMPORTS: Final = 2  # from here on a state knows that it began with an import
@@ -21,3 +21,4 @@ LEVEL_ATTRIBUTES: Final = 2  # from here on files have modes, owners, times in m
 LEVEL_TOGETHER: Final = 2  # from here on many files can be committed all or none (`CommitTogether`)
 LEVEL_EMPTY_TARGETS: Final = 2  # from here on a directory can be renamed onto an empty one
 LEVEL_LOCKS: Final = 2  # from here on files can be locked (dfs.master.state.locks)
+LEVEL_INODES: Final = 3  # the inode index, hard links, the unlinked list, nanoseconds and names of any bytes

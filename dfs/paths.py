@@ -2,12 +2,18 @@
 
 A stored path is absolute, `/`-separated Unicode without empty, `.` or `..` components. A component is 1 to
 `NAME_SIZE_MAX` bytes of UTF-8 and may hold anything but `/` and NUL: spaces, newlines and leading dashes are names.
+
+A POSIX name is a byte string. Each byte `b` that is not part of valid UTF-8 is stored as the private-use character
+U+10FE00 + `b`, and counts as one byte towards `NAME_SIZE_MAX`. `decode_name` and `encode_name` convert.
+
+In a request, a path can start at an inode instead of at the root, as with openat(2); see `at_inode`.
 """
 
 from __future__ import annotations
 
 import locale
 import os
+import re
 from os import PathLike
 from pathlib import Path
 from typing import TypeAlias
@@ -22,7 +28,31 @@ PATH_DEPTH_MAX = 512  # components in a path
 ROOT = "/"
 SNAPSHOTS = ".snapshot"  # the name under which a directory shows its snapshots; nothing else can have it
 SNAPSHOTS_MARK = "/.snapshot"  # in every path that leads into snapshots, and in few others
+INODE_MARK = "/\0"  # starts a path that is relative to an inode; no stored path contains NUL
+_SHOWN_MAX = 200  # characters of a path in an error message
 _NO_NAMES = frozenset({"", ".", ".."})
+_AT_INODE = re.compile(r"/\0([1-9][0-9]{0,18})(/.+)?", re.DOTALL)
+_ESCAPE = re.compile("[\U0010fe80-\U0010feff]")
+_SURROGATE = re.compile("[\udc80-\udcff]")
+_TO_ESCAPES = {0xDC00 + byte: chr(0x10FE00 + byte) for byte in range(0x80, 0x100)} | {
+    0x10FE00 + byte: "".join(chr(0x10FE00 + part) for part in chr(0x10FE00 + byte).encode())
+    for byte in range(0x80, 0x100)
+}
+_TO_SURROGATES = {0x10FE00 + byte: 0xDC00 + byte for byte in range(0x80, 0x100)}
+
+
+def at_inode(inode: int, *names: str) -> str:
+    """Return the request path of an inode, or of the entry `names` below it. It requires feature level 3."""
+    return "/".join((f"{INODE_MARK}{inode}", *names))
+
+
+def split_inode(path: str) -> tuple[int, str]:
+    """Return the inode of a path from `at_inode`, and the rest with its leading slash; raise `InvalidName`."""
+    found = _AT_INODE.fullmatch(path)
+    if found is None:
+        raise InvalidName(f"path {path!r} contains a NUL byte")
+    split(found[2] or ROOT)
+    return int(found[1]), found[2] or ""
 
 
 def normalise(path: AnyPath, cwd: str = ROOT) -> str:
@@ -34,6 +64,11 @@ def normalise(path: AnyPath, cwd: str = ROOT) -> str:
         path = _text(path)
     if not path:
         raise InvalidName("a path is empty; give a name, or / for the root directory")
+    if not path.isascii() and _SURROGATE.search(path):  # undecodable bytes, as `os.fsdecode` represents them
+        path = _SURROGATE.sub(lambda found: _TO_ESCAPES[ord(found[0])], path)
+    if path.startswith(INODE_MARK):
+        split_inode(path)
+        return path
     if path.startswith("/") and _NO_NAMES.isdisjoint(path[1:].split("/")):  # most are in that form already
         split(path)
         return path
@@ -52,10 +87,7 @@ def normalise(path: AnyPath, cwd: str = ROOT) -> str:
 def _text(path: object) -> str:
     """Return a path that is not text as text."""
     found = path.__fspath__() if isinstance(path, PathLike) else path
-    try:
-        text = found.decode() if isinstance(found, bytes) else found
-    except UnicodeDecodeError:
-        raise InvalidName(f"path {found!r} is not valid UTF-8") from None
+    text = decode_name(found) if isinstance(found, bytes) else found
     if not isinstance(text, str):
         raise InvalidName(f"{path!r} is no path; give a str, a Path or bytes")
     return text
@@ -63,12 +95,12 @@ def _text(path: object) -> str:
 
 def encode_name(name: str) -> bytes:
     """Return the bytes of a cluster name or link target. The cluster uses UTF-8 under every locale."""
-    return name.encode("utf-8", "surrogateescape")
+    return (name if name.isascii() else name.translate(_TO_SURROGATES)).encode("utf-8", "surrogateescape")
 
 
 def decode_name(name: bytes) -> str:
     """Return the text of a cluster name or link target; the inverse of `encode_name`."""
-    return name.decode("utf-8", "surrogateescape")
+    return name.decode() if name.isascii() else name.decode("utf-8", "surrogateescape").translate(_TO_ESCAPES)
 
 
 def from_local(name: str | PathLike[str]) -> str:
@@ -101,8 +133,8 @@ def _expanded(base: Path, name: str) -> Path:
     return base / Path(name).expanduser()
 
 
-def split(path: str) -> tuple[str, ...]:
-    """Return the components of a stored path (`()` for the root); raise `InvalidName` when a rule is broken."""
+def split(path: str, has_escapes: bool = True) -> tuple[str, ...]:
+    """Return the components of a stored path (`()` for the root); raise `InvalidName` as `check_name` does."""
     if not path.startswith("/"):
         raise InvalidName(f"path {path!r} is not absolute")
     if path == ROOT:
@@ -118,18 +150,34 @@ def split(path: str) -> tuple[str, ...]:
         raise InvalidName(f"path of {len(parts)} components is over the limit of {PATH_DEPTH_MAX}: {path[:80]!r}…")
     if size > NAME_SIZE_MAX or "\0" in path or not _NO_NAMES.isdisjoint(parts):  # else each of them is fine
         for part in parts:
-            check_name(part)
+            check_name(part, has_escapes)
     return parts
 
 
-def check_name(name: str) -> None:
-    """Raise `InvalidName` unless `name` may be stored as one component."""
+def check_name(name: str, has_escapes: bool = True) -> None:
+    """Raise `InvalidName` unless `name` may be stored as one component.
+
+    Before feature level 3 the masters pass `has_escapes=False`, which counts an escaped byte at its stored size.
+    """
     if name in _NO_NAMES:
         raise InvalidName(f"{name!r} cannot be the name of a file or directory")
     if "/" in name or "\0" in name:
         raise InvalidName(f"name {name!r} holds a slash or a NUL byte")
-    if len(name) * 4 > NAME_SIZE_MAX and (size := len(name.encode())) > NAME_SIZE_MAX:
-        raise InvalidName(f"name of {size} bytes is over the limit of {NAME_SIZE_MAX}: {name[:60]!r}…")
+    if len(name) * 4 > NAME_SIZE_MAX:
+        size = len(encode_name(name) if has_escapes else name.encode())
+        if size > NAME_SIZE_MAX:
+            raise InvalidName(f"name of {size} bytes is over the limit of {NAME_SIZE_MAX}: {name[:60]!r}…")
+
+
+def check_canonical(name: str) -> None:
+    """Raise `InvalidName` if `name` escapes bytes that are valid UTF-8, because another name has the same bytes."""
+    if not name.isascii() and _ESCAPE.search(name) and decode_name(encode_name(name)) != name:
+        raise InvalidName(f"name {name!r} escapes bytes that are valid UTF-8; use {decode_name(encode_name(name))!r}")
+
+
+def shown(path: str) -> str:
+    """Quote a path for an error message, truncating a long one."""
+    return repr(path) if len(path) <= _SHOWN_MAX else f"{path[:_SHOWN_MAX]!r}…"
 
 
 def join(directory: str, name: str) -> str:

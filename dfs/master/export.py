@@ -22,11 +22,11 @@ import msgspec
 
 from dfs.checksum import crc32c
 from dfs.errors import AlreadyExists, DfsError, StorageCorrupt, VersionMismatch
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state import checkpoint_rows as rows
-from dfs.master.state import extents
+from dfs.master.state import extents, inodes
 from dfs.master.state.checkpoint import PIECE_SIZE, SEPARATION, read_piece
 from dfs.master.state.views import Extent
 from dfs.paths import SNAPSHOTS, join
@@ -83,6 +83,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {  
         lambda xattrs: {name: value.hex() for name, value in xattrs},
         lambda xattrs: tuple((name, bytes.fromhex(value)) for name, value in xattrs.items()),
     ),
+    "block": ("entries", lambda block: list(inodes.unpack(block)), inodes.pack),
     "results": (
         "results",
         lambda results: [(sequence, reply.hex()) for sequence, reply in results],
@@ -105,9 +106,13 @@ _TABLES: dict[str, tuple[type[Any], type[msgspec.Struct]]] = {
     "clock": (rows.Clocks, rows.ClockRow),
     "holder": (rows.HolderRows, rows.HolderRow),
     "lock": (rows.LockRows, rows.LockRow),
+    "unlinked": (rows.UnlinkedRows, rows.UnlinkedRow),
+    "inodes": (rows.IndexRows, rows.IndexRow),
+    "progress": (rows.Progress, rows.ProgressRow),
+    "pending": (rows.PendingRows, rows.PendingRow),
 }
 # Omitted when they have the default.
-_ATTRIBUTES = ("mtime_rest_us", "ctime_us", "mode", "uid", "gid", "link", "xattrs")
+_ATTRIBUTES = ("mtime_rest_us", "ctime_us", "mode", "uid", "gid", "link", "xattrs", "mtime_rest_ns", "extra_links")
 _TYPES = {row: name for name, (_, row) in _TABLES.items()}
 
 
@@ -146,6 +151,8 @@ def _records(start: rows.Start, stream: Iterator[rows.Piece], cluster: str, log_
             trees.trash_ids += [row.trash_id for row in piece.rows]
         if isinstance(piece, rows.SnapshotRows):
             trees.snapshots += [_snapshot_path(row) for row in piece.rows]
+        if isinstance(piece, rows.UnlinkedRows):
+            trees.unlinked_count += len(piece.rows)
         if not isinstance(piece, rows.Start | rows.End):
             for row in piece.rows:
                 yield _record(row, trees)
@@ -161,6 +168,7 @@ class _Trees:
     def __init__(self) -> None:
         self.trash_ids: list[int] = []
         self.snapshots: list[str] = []
+        self.unlinked_count = 0
         self._count = self._copies = 0
         self._names: list[str] = []
         self._tree = ""
@@ -187,7 +195,8 @@ class _Trees:
         number -= len(self.trash_ids)
         if number < len(self.snapshots):
             return f"snapshot:{self.snapshots[number]}"
-        return f"released:{number - len(self.snapshots)}"
+        number -= len(self.snapshots)
+        return f"unlinked:{number}" if number < self.unlinked_count else f"released:{number - self.unlinked_count}"
 
 
 def _record(row: rows.Row, trees: _Trees) -> dict[str, Any]:
@@ -207,7 +216,7 @@ def _node_record(full: rows.FullNodeRow, trees: _Trees) -> dict[str, Any]:
     tree, path = trees.locate(row.depth, row.name)
     common = {"tree": tree, "path": path, "inode": row.inode, "mtime_ms": row.mtime_ms}
     for field in _ATTRIBUTES:
-        if value := getattr(full, field):
+        if value := getattr(full, field, 0):
             common[field] = _FIELDS.get(field, ("", _same, _same))[1](value)
     if not row.replication:
         shares = {"shares": row.version} if row.version else {}  # shares the entries of this directory record (from 1)
@@ -245,7 +254,7 @@ class _Importer:
         self._table: type[Any] = rows.Servers
         self._rows: list[rows.Row] = []
         self._size = self._row_count = 0
-        self._has_attributes = False
+        self._level = LEVEL_FIRST
 
     def run(self, lines: Iterable[bytes]) -> Iterator[bytes]:
         number = crc = 0
@@ -267,7 +276,7 @@ class _Importer:
                 self._counts[record["type"]] += 1
                 if number == 1:
                     start = _start(record)
-                    self._has_attributes = start.version >= LEVEL_ATTRIBUTES
+                    self._level = start.version
                     yield _ENCODER.encode(start)
                 else:
                     yield from self._take(*self._row(record), len(line))
@@ -299,10 +308,12 @@ class _Importer:
     def _row(self, record: dict[str, Any]) -> tuple[type[Any], rows.Row]:
         if record["type"] in ("directory", "file"):
             node = self._node(record)
-            if not self._has_attributes:
+            if self._level < LEVEL_ATTRIBUTES:
                 return rows.Nodes, node
             given = [field for field in _ATTRIBUTES if field in record]
             attributes = {field: _FIELDS.get(field, ("", _same, _same))[2](record[field]) for field in given}
+            if self._level >= LEVEL_INODES:
+                return rows.InodeNodes, rows.InodeRow(node, **attributes)
             return rows.FullNodes, rows.FullNodeRow(node, **attributes)
         if record["type"] not in _TABLES:
             raise ValueError(f"unknown record type {record['type']!r}; the export may be from a newer version")
@@ -319,6 +330,8 @@ class _Importer:
             self._trees.trash_ids.append(row.trash_id)
         elif isinstance(row, rows.SnapshotRow):
             self._trees.snapshots.append(_snapshot_path(row))
+        elif isinstance(row, rows.UnlinkedRow):
+            self._trees.unlinked_count += 1
         return table, row
 
     def _node(self, record: dict[str, Any]) -> rows.NodeRow:

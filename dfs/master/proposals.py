@@ -24,7 +24,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.tails import TailCoordinator, is_tail_open
 from dfs.net.aio_server import DirectFuture, ShortWay, internal_error
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch
-from dfs.paths import split
+from dfs.paths import INODE_MARK, split, split_inode
 
 SEAL_GRACE_S = 1.0  # how long sealing for a mutation may continue past the mutation's deadline
 FAULT_SHOWN_MAX = 900  # log only this many trailing characters of a traceback
@@ -64,7 +64,7 @@ class ProposalQueue:
             if command.call.sequence > 1:  # a session's first call creates it, so it must be logged even if invalid
                 for field in _PATH_FIELDS:
                     if (path := getattr(command, field, None)) is not None:
-                        split(path)
+                        self._check_path(path)
             now_s = time.monotonic()
             if deadline.at_s <= now_s:
                 deadline.check("submitting the request to the masters")
@@ -76,6 +76,13 @@ class ProposalQueue:
         except Exception as error:  # noqa: BLE001 - the RPC server distinguishes rejections from bugs
             self._fail(change, error)
         return change
+
+    def _check_path(self, path: str) -> None:
+        """Refuse an invalid path without spending a log entry on it."""
+        if path.startswith(INODE_MARK):
+            split_inode(path)
+        else:
+            split(path)
 
     def _ended(self, change: Pending, result: Any, error: DfsError | None) -> None:
         """Handle the log's result for a mutation."""

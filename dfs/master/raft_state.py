@@ -12,7 +12,9 @@ Invariants:
 3. A command that fails has no effect and returns an `ErrorReply`. An exception that escapes `apply` stops the master.
 4. A client mutation is applied at most once. A retry receives the reply that the session table stored for it.
 5. Every extent is a hole or lies within a chunk of the chunk map. Every chunk in the map is referenced by an extent of
-   a file that is live, in the trash, in a snapshot or queued for release. An unreferenced chunk becomes garbage.
+   a file that is live, trashed, unlinked, in a snapshot or queued for release. An unreferenced chunk becomes garbage.
+6. From feature level 3 on, an inode number identifies one file or directory among the live tree, the trash and the
+   unlinked list. The inode index has one row for each of its names, and all of its names have identical records.
 
 Error text is replicated too, because the session table stores error replies. From feature level 2 on, the text affects
 no decision and may differ between releases. For feature level 1, see `dfs.master.state.level1_errors`.
@@ -35,6 +37,7 @@ from dfs.feature_level import (
     LEVEL_FIRST,
     LEVEL_IMPORTS,
     LEVEL_INLINE,
+    LEVEL_INODES,
     LEVEL_LOCKS,
     LEVEL_TOGETHER,
     LEVEL_WRITERS,
@@ -47,6 +50,7 @@ from dfs.master.state import (
     commands,
     content_commands,
     extents,
+    link_commands,
     lock_commands,
     quotas,
     server_commands,
@@ -60,17 +64,18 @@ from dfs.master.state.chunkmap import ChunkMap
 from dfs.master.state.directory_walk import directories_page
 from dfs.master.state.file_walk import PATHS_SIZE_MAX, WalkPage, entries_after, walk_page
 from dfs.master.state.inline import InlineTable
+from dfs.master.state.inodes import RETIRED
 from dfs.master.state.level1_errors import stored_text
-from dfs.master.state.namespace import FIRST_ID, shown, status_of, statuses_of
+from dfs.master.state.namespace import FIRST_ID, is_detached, status_of, statuses_of
 from dfs.master.state.nodes import Directory, File, Node
-from dfs.master.state.parts import TIME_MAX_MS, StateParts, check_invariants
+from dfs.master.state.parts import NODES_MAX, TIME_MAX_MS, StateParts, check_invariants
 from dfs.master.state.sessions import WriterTable
 from dfs.master.state.symlinks import follow, followed
 from dfs.master.state.tails import TailRecord, TailTable
 from dfs.master.state.views import ChunkView, Extent, ExtentsView, RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, ListedDirectory, QuotaStatus, SnapshotStatus, SpaceStatus, TrashEntry
-from dfs.paths import SNAPSHOTS_MARK
+from dfs.paths import SNAPSHOTS_MARK, shown
 
 MessageT = TypeVar("MessageT", bound=m.Message)
 XATTRS_PAGE_MAX = 1024 * 1024  # bytes of extended attributes per listing page, so that the reply fits in a frame
@@ -121,6 +126,10 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     m.UnlockFile: lock_commands.unlock_file,
     m.KeepLocks: lock_commands.keep_locks,
     commands.ExpireLocks: lock_commands.expire_locks,
+    m.Link: link_commands.link,
+    m.Exchange: link_commands.exchange,
+    m.CreateTemporary: link_commands.create_temporary,
+    commands.PinInodes: link_commands.pin_inodes,
 }
 MUTATIONS: frozenset[type[m.Message]] = frozenset(kind for kind in _HANDLERS if issubclass(kind, m.Mutation))
 SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command that needs more than level 1
@@ -134,6 +143,10 @@ SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command t
     m.UnlockFile: LEVEL_LOCKS,
     m.KeepLocks: LEVEL_LOCKS,
     commands.ExpireLocks: LEVEL_LOCKS,
+    m.Link: LEVEL_INODES,
+    m.Exchange: LEVEL_INODES,
+    m.CreateTemporary: LEVEL_INODES,
+    commands.PinInodes: LEVEL_INODES,
 }
 
 CONDITIONS: dict[type[m.Message], tuple[str, ...]] = {  # precondition fields that level 1 masters would ignore
@@ -158,6 +171,8 @@ class MasterState:
         self._applied = 0  # commands applied by this process; used to detect a change during a dump
         # Called with each command that succeeded, or with None after a checkpoint replaced the whole state.
         self.on_change: Callable[[m.Message | None], None] | None = None
+        # Called with the session that made changes (empty if none did) and the changes, as in `FollowChangesReply`.
+        self.on_inode_change: Callable[[bytes, list[tuple[int, str, int]]], None] | None = None
         self.fault: str | None = None  # traceback of the last unexpected exception in a handler; the daemon logs it
 
     @property
@@ -187,7 +202,7 @@ class MasterState:
         check_new(command)
 
     def followed(self, message: MessageT) -> MessageT:
-        """Return `message` with the symbolic links in its paths resolved; raise `LinkLoop` or `NotFound`."""
+        """Return `message` with its paths resolved; see `dfs.master.state.symlinks.followed`."""
         return followed(self._parts, message)
 
     # --- commands
@@ -210,7 +225,11 @@ class MasterState:
             parts.tick(now_ms)
             apply = self._apply_once if isinstance(command, m.Mutation) else self._run
             reply = apply(command, handler)
+            if parts.namespace.changes:
+                self._report_changes(command.call.session if isinstance(command, m.Mutation) else b"")
             parts.step()
+            if parts.namespace.changes:
+                self._report_changes(b"")
         except errors.DfsError as error:
             return m.ErrorReply.of(error)
         except (MemoryError, RecursionError):
@@ -221,6 +240,11 @@ class MasterState:
             text = f"internal error in {type(command).__name__} ({type(error).__name__}); see the master's log"
             return m.ErrorReply.of(errors.InternalError(text))
         return reply
+
+    def _report_changes(self, session: bytes) -> None:
+        changes, self._parts.namespace.changes = self._parts.namespace.changes, []
+        if self.on_inode_change is not None:
+            self.on_inode_change(session, changes)
 
     def apply_encoded(self, command: bytes) -> m.Message:
         """Decode and apply a log entry; raise `VersionMismatch` if it needs a newer release."""
@@ -367,7 +391,7 @@ class MasterState:
         return self._parts.born_ms or TIME_MAX_MS
 
     def stat(self, path: str, *, with_xattrs: bool = False) -> FileStatus:
-        return statuses_of(((path, self._parts.find(path)),), with_xattrs=with_xattrs)[0]
+        return status_of(path, self._parts.find(path), with_xattrs=with_xattrs)
 
     def list_directory(
         self, path: str, after: str, limit: int, *, with_xattrs: bool = False
@@ -412,7 +436,7 @@ class MasterState:
             raise errors.NotADirectory(f"{shown(path)} is a file")
         found, following = directories_page(root, start)
         start_at = len(path.rstrip("/")) + 1
-        if growing := {paths.parent(tail.path)[start_at:] for tail in self._parts.tails.below(path)}:
+        if growing := {paths.parent(name)[start_at:] for name, _ in self._parts.tails.names_below(path)}:
             found = tuple(ListedDirectory(it.path, is_long=True) if it.path in growing else it for it in found)
         return found, following
 
@@ -464,6 +488,10 @@ class MasterState:
     def contents(self, paths: Iterable[str]) -> Iterator[tuple[str, Node, tuple[Extent, ...] | None]]:
         """Yield (path, node, extents) for each existing directory or regular file; extents as in `content_below`."""
         for path in paths:
+            if self._parts.restore is not None:
+                self._parts.restore.check(path, is_shallow=True)
+            if is_detached(path):
+                raise errors.InvalidName(f"{shown(path)}: a batch cannot address files by inode")
             try:
                 node = self._parts.find(path)
             except (errors.NotFound, errors.NotADirectory):
@@ -525,6 +553,10 @@ class MasterState:
             single=single,
             inline_count=len(parts.chunks.inline),
             inline_size=parts.chunks.inline.size,
+            unlinked_count=parts.unlinked.totals.file_count,
+            unlinked_size=parts.unlinked.totals.size,
+            inode_count=parts.node_count + 1,
+            inode_limit=NODES_MAX,
         )
 
     def live_replica_counts(self, live: Collection[ServerId], most: int) -> list[int]:
@@ -592,6 +624,8 @@ class MasterState:
         inode = file.inodes[0] if file.inodes else 0
         if self._is_at(file.path, inode):
             return file.path
+        if self._parts.is_indexed:
+            return self._find_indexed(inode)
         moves = self._parts.moves
         found = moves.find(file.path, file.inodes, as_of_us)
         if found is None:
@@ -602,6 +636,34 @@ class MasterState:
             with suppress(errors.DfsError):
                 found = follow(self._parts, file.path)
         return found if not found or self._is_at(found, inode) else None
+
+    def _find_indexed(self, inode: int) -> str | None:
+        namespace = self._parts.namespace
+        if names := namespace.paths_of(inode):
+            return "" if is_detached(names[0]) else names[0]
+        is_retired = namespace.index is not None and (RETIRED, "") in namespace.index.entries(inode)
+        return None if is_retired or not inode else ""
+
+    @property
+    def is_indexed(self) -> bool:
+        """Whether requests can address files by inode."""
+        return self._parts.is_indexed
+
+    @property
+    def has_unlinked_lease(self) -> bool:
+        """Whether the lease clock must advance for the unlinked list."""
+        return self._parts.unlinked.is_leased
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether requests are waiting for incremental work: the index build or a restore."""
+        return self._parts.index_build is not None or self._parts.restore is not None
+
+    def plan_pins(self, inodes: Iterable[int]) -> commands.PinInodes | None:
+        """Return the command that keeps these open files alive, or None if the state already does."""
+        parts = self._parts
+        nameless = tuple(inode for inode in inodes if parts.namespace.unlinked_name(inode) is not None)
+        return commands.PinInodes(nameless) if nameless or not parts.unlinked.is_lease_fresh else None
 
     def _is_at(self, path: str, inode: int) -> bool:
         try:

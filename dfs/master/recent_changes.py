@@ -8,27 +8,33 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, TypeAlias
 
 from dfs.clock import Clock, Deadline
 from dfs.ids import SessionId
 from dfs.master.leadership import Leadership
 from dfs.master.state.commands import BeginTail, CommitTail
 from dfs.net import messages as m
-from dfs.paths import ROOT, SNAPSHOTS, join
+from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, join
 
 CHANGES_MAX: Final = 100_000  # changes retained, about 200 bytes each
-PATHS_MAX: Final = 10_000  # per reply; more are reported as a gap
+PATHS_MAX: Final = 10_000  # paths and inodes per reply; more are reported as a gap
 SUBSCRIPTION_TIMEOUT_S: Final = 10.0  # recording stops this long after the last poll
 COALESCE_S: Final = 0.005  # delay after the first change, so that related changes share one reply
 NO_SESSION: Final = SessionId(b"")
+Change: TypeAlias = str | tuple[int, str, int]  # a path, or an item of `FollowChangesReply.inodes`
 
 
 def changed_paths(command: m.Message) -> tuple[str, ...] | None:
     """Return the paths whose names, attributes or contents a command changed, or None if any path may have changed."""
     match command:
-        case m.Rename(source=source, target=target):
+        case (
+            m.Rename(source=source, target=target)
+            | m.Exchange(source=source, target=target)
+            | m.Link(source=source, target=target)
+        ):
             return source, target
         case m.Copy(target=target):
             return (target,)
@@ -42,6 +48,8 @@ def changed_paths(command: m.Message) -> tuple[str, ...] | None:
             return None
         case m.SetQuota() | m.SetReplication() | m.EmptyTrash() | m.LockFile() | m.UnlockFile() | m.KeepLocks():
             return ()
+        case m.CreateTemporary():
+            return ()
         case m.Mutation() | BeginTail() | CommitTail():
             return (str(getattr(command, "path", ROOT)),)
     return ()
@@ -54,27 +62,32 @@ class RecentChanges:
         """`feed` identifies this feed and must be unique to the process."""
         self._feed, self._leadership, self._clock = feed, leadership, clock
         self._last = 0  # sequence number of the last change
-        self._kept: deque[tuple[SessionId, tuple[str, ...]]] = deque(maxlen=CHANGES_MAX)  # newest last
+        self._kept: deque[tuple[bytes, Sequence[Change]]] = deque(maxlen=CHANGES_MAX)  # newest last
         self._asked_s = -SUBSCRIPTION_TIMEOUT_S
         self._waiting: dict[asyncio.Event, SessionId] = {}
 
     def record(self, command: m.Message | None) -> None:
         """Record an applied command. None means that the whole state was replaced."""
-        paths, session = None if command is None else changed_paths(command), NO_SESSION
-        if paths is None:
-            self._last += 1
+        session = command.call.session if isinstance(command, m.Mutation) else NO_SESSION
+        self._record(session, None if command is None else changed_paths(command))
+
+    def record_inodes(self, session: bytes, changes: list[tuple[int, str, int]]) -> None:
+        """Record the entries and inodes that a command changed."""
+        self._record(session, changes)
+
+    def _record(self, session: bytes, changes: Sequence[Change] | None) -> None:
+        if changes is not None and not changes:
+            return
+        self._last += 1
+        if changes is None:
             self._kept.clear()
-        elif not paths:
+        elif self._clock.monotonic() - self._asked_s > SUBSCRIPTION_TIMEOUT_S:
+            self._kept.clear()
             return
         else:
-            self._last += 1
-            if self._clock.monotonic() - self._asked_s > SUBSCRIPTION_TIMEOUT_S:
-                self._kept.clear()
-                return
-            session = command.call.session if isinstance(command, m.Mutation) else NO_SESSION
-            self._kept.append((session, paths))
+            self._kept.append((session, changes))
         for event, own in self._waiting.items():
-            if paths is None or own != session:
+            if changes is None or own != session:
                 event.set()
 
     async def follow(self, message: m.FollowChanges, deadline: Deadline) -> m.FollowChangesReply:
@@ -86,7 +99,9 @@ class RecentChanges:
         await self._leadership.barrier(deadline)
         self._asked_s = self._clock.monotonic()
         changed = self._changes_since(message)
-        return m.FollowChangesReply(self._feed, self._last, changed or (), changed is None)
+        paths = tuple(one for one in changed or () if isinstance(one, str) and not one.startswith(INODE_MARK))
+        inodes = tuple(one for one in changed or () if not isinstance(one, str))
+        return m.FollowChangesReply(self._feed, self._last, paths, changed is None, inodes)
 
     async def _wait(self, message: m.FollowChanges, deadline: Deadline) -> None:
         """Wait until another session changes something or the poll times out."""
@@ -101,12 +116,12 @@ class RecentChanges:
         finally:
             del self._waiting[event]
 
-    def _changes_since(self, message: m.FollowChanges) -> tuple[str, ...] | None:
-        """Return the paths that other sessions changed after `message.after`, or None if there is a gap."""
+    def _changes_since(self, message: m.FollowChanges) -> tuple[Change, ...] | None:
+        """Return what other sessions changed after `message.after`, or None if there is a gap."""
         count = self._last - message.after
         if message.feed != self._feed or not 0 <= count <= len(self._kept):
             return None
-        found: dict[str, None] = {}
+        found: dict[Change, None] = {}
         for session, paths in islice(reversed(self._kept), count):
             if session != message.session:
                 found.update(dict.fromkeys(paths))

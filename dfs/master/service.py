@@ -17,8 +17,8 @@ import msgspec
 import dfs
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.config import ClusterConfig
-from dfs.errors import DfsError, InvalidArgument, ProtocolError
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
+from dfs.errors import DfsError, InvalidArgument, LimitExceeded, ProtocolError, Unsupported
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.log import get_logger, unexpected
 from dfs.master.administration import MasterAdmin, ServerAdministration
 from dfs.master.chunk_locator import ChunkLocator, server_info
@@ -36,7 +36,7 @@ from dfs.master.proposals import ProposalQueue, ReadIndexQueue
 from dfs.master.raft_state import MUTATIONS, SINCE, MasterState
 from dfs.master.recent_changes import RecentChanges
 from dfs.master.reports import Reports
-from dfs.master.state.attributes import without_attributes
+from dfs.master.state.attributes import without_attributes, without_nanoseconds
 from dfs.master.state.views import RegisteredServer
 from dfs.master.tails import TailCoordinator
 from dfs.master.upgrade import UpgradeCoordinator
@@ -87,7 +87,7 @@ class MasterService:
         self.upgrade = UpgradeCoordinator(config, state, view, leadership, replicated)
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self._changes = RecentChanges(feed, leadership, clock)
-        state.on_change = self._record_change
+        state.on_change, state.on_inode_change = self._record_change, self._changes.record_inodes
         self.writers = OpenWrites(state, reports, leadership, clock)
         self._read_queue = ReadIndexQueue(leadership, self.meter, state.followed)
         self._proposals = ProposalQueue(leadership, self.tails, state, self.meter)
@@ -149,6 +149,7 @@ class MasterService:
             m.FinishUpgrade: self.upgrade.finish,
             m.SurveyFiles: self._survey,
             m.GetReport: self._diagnosis.report,
+            m.KeepOpen: self._keep_open,
             m.KeepWrites: self.writers.keep,
             m.AbandonWrites: self.writers.abandon,
             m.FollowChanges: lambda message, context: self._changes.follow(message, context.deadline),
@@ -210,6 +211,8 @@ class MasterService:
             message = msgspec.structs.replace(message, replication=self._config.replication)
         if self.state.level < LEVEL_ATTRIBUTES and type(message) not in SINCE:
             message = without_attributes(message)
+        if self.state.level < LEVEL_INODES:
+            message = without_nanoseconds(message)
         return self._proposals.wait(self.inline.with_handles(message), deadline)
 
     async def _propose_by_level(self, message: m.Mutation, deadline: Deadline) -> m.Message:
@@ -346,6 +349,17 @@ class MasterService:
         )
 
     # --- writes ---------------------------------------------------------------------------------------------
+
+    async def _keep_open(self, message: m.KeepOpen, context: RequestContext) -> m.Message:
+        """Keep a mount's open files alive. Only inodes without a name, and the periodic lease renewal, are logged."""
+        if len(message.inodes) > m.OPEN_INODES_MAX:
+            raise LimitExceeded(f"request names {len(message.inodes)} inodes, the limit is {m.OPEN_INODES_MAX}")
+        await self.leadership.barrier(context.deadline)
+        if not self.state.is_indexed:
+            raise Unsupported("inodes cannot be addressed until `dfs admin finish-upgrade` has built the inode index")
+        if (command := self.state.plan_pins(message.inodes)) is not None:
+            await self.leadership.propose_or_raise(command)
+        return m.Done()
 
     async def _allocate(self, message: m.Allocate, _context: RequestContext) -> m.Message:
         """Allocate chunks without confirming leadership, because an allocation guarantees nothing.

@@ -17,7 +17,7 @@ import msgspec
 from dfs import errors
 from dfs.clock import Clock, Deadline
 from dfs.config import ClusterConfig
-from dfs.feature_level import LEVEL_ATTRIBUTES
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.formatting import shell_quote
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
@@ -27,13 +27,12 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.sealing import plan_seal
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, ReplicaChange
-from dfs.master.state.namespace import shown
 from dfs.master.state.tails import TailRecord, named_paths
 from dfs.net import messages as m
 from dfs.net.aio_channel import AioChannel
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.parts import FileStatus, Kind
-from dfs.paths import join
+from dfs.paths import join, shown
 
 CREATE_TIMEOUT_S = 5.0  # for the whole chain to create the tail
 CREATE_TRIES_MAX = 4  # chains tried for one tail
@@ -79,26 +78,39 @@ class TailCoordinator:
 
     # --- requests -------------------------------------------------------------------------------------
 
-    async def open(self, message: m.OpenTail, deadline: Deadline) -> m.OpenTailReply:
+    async def open(self, request: m.OpenTail, deadline: Deadline) -> m.OpenTailReply:
         """Return the open tail of a file, first sealing the current one if it is broken."""
-        excluded = self._server_ids(message.failed)
+        excluded = self._server_ids(request.failed)
         for _ in range(CREATE_TRIES_MAX):
-            await self._leadership.barrier(deadline)
-            message = self._state.followed(message)
-            await self._wait_free(message.path, deadline)
-            async with self._file_lock(message.path):
+            async with self._locked(request, deadline) as message:
                 self._check_identity(message)
                 tail = self._state.tails.at(message.path)
                 if tail is not None and (tail.handle == message.broken or not self._is_chain_healthy(tail)):
                     await self._seal(tail)
                     tail = None
-                if tail is None:
-                    tail = await self._begin(message, excluded)
+                try:
+                    tail = tail or await self._begin(message, excluded)
+                except (errors.NotFound, errors.NotADirectory, errors.IsADirectory):
+                    if self._state.followed(request) == message:  # otherwise the file has moved in the meantime
+                        raise
                 if tail is not None:
                     return self._opened(tail)
         raise errors.NotEnoughServers(
-            f"could not open a tail for appending to {shown(message.path)}; see the leader's log"
+            f"could not open a tail for appending to {shown(request.path)}; see the leader's log"
         )
+
+    @contextlib.asynccontextmanager
+    async def _locked(self, request: m.OpenTail, deadline: Deadline) -> AsyncIterator[m.OpenTail]:
+        """Lock the file of a request and yield the resolved request. The file may be renamed during the wait."""
+        await self._leadership.barrier(deadline)
+        while True:
+            message = self._state.followed(request)
+            await self._wait_free(message.path, deadline)
+            async with self._file_lock(message.path):
+                if self._state.followed(request) == message:
+                    yield message
+                    return
+            deadline.check("waiting for a file that is being renamed")
 
     async def close(self, message: m.CloseTail, deadline: Deadline) -> m.Done:
         """Seal a tail if it is still its file's open tail."""
@@ -206,7 +218,9 @@ class TailCoordinator:
 
     def with_tail_sizes(self, directory: str, entries: tuple[FileStatus, ...]) -> tuple[FileStatus, ...]:
         """Add the last reported length of open tails to listed file sizes. Unlike `stat`, this may lag by seconds."""
-        reported = {tail.path: self._seen.get(tail.handle, (0, 0.0))[0] for tail in self._state.tails.below(directory)}
+        reported = {
+            name: self._seen.get(tail.handle, (0, 0.0))[0] for name, tail in self._state.tails.names_below(directory)
+        }
         if not any(length > 0 for length in reported.values()):
             return entries
         lengths = (max(0, reported.get(join(directory, entry.path), 0)) for entry in entries)
@@ -470,10 +484,26 @@ class TailCoordinator:
         if len(alike) != len(published):
             log.error("tail_replicas_differ", path=tail.path, handle=tail.handle, length=plan.length)
         crc, replica_servers = (first.crc, tuple(alike)) if plan.length else (0, ())
-        commit = CommitTail(tail.path, tail.handle, plan.length, crc, replica_servers, first.appenders, first.closed)
+        commit = CommitTail(
+            tail.path,
+            tail.handle,
+            plan.length,
+            crc,
+            replica_servers,
+            first.appenders,
+            first.closed,
+            self._written_ms(tail, plan.length),
+        )
         with contextlib.suppress(errors.Conflict):  # another leader sealed it first
             await self._leadership.propose_or_raise(commit)
         log.info("tail_sealed", path=tail.path, handle=tail.handle, length=plan.length, servers=len(alike))
+
+    def _written_ms(self, tail: TailRecord, length: int) -> int:
+        """Return when a tail was first reported with its final length, or 0 if it has grown since the last report."""
+        reported, changed_s = self._seen.get(tail.handle, (0, 0.0))
+        if reported != length or not length or self._state.level < LEVEL_INODES:
+            return 0
+        return self._leadership.now_ms() - round(1000 * (self._clock.monotonic() - changed_s))
 
     async def _check_copies(self, tail: TailRecord, copies: Sequence[ServerId]) -> None:
         """Raise `NotEnoughServers` if another server of the chain may have records that the copied disks lack."""

@@ -135,6 +135,8 @@ class TrashTask:
             if due_ms is None or due_ms > max(self._clock.wall_ms(), self._state.clock_ms):
                 break
             await self._leadership.propose_or_raise(ExpireTrash(TRASH_BATCH))
+        while self._state.is_blocked:  # each command advances the work that requests are waiting for
+            await self._leadership.propose_or_raise(ExpireTrash(TRASH_BATCH))
         expired = before - self._state.trash_count
         if expired > 0:
             log.info("trash_expired", entries=expired)
@@ -156,7 +158,7 @@ class SessionsTask:
 
 
 class LocksTask:
-    """Releases the locks of clients that stopped renewing them."""
+    """Releases the locks of clients that stopped renewing them, and advances the lease of the unlinked list."""
 
     name = "locks"
     interval_s = 10.0
@@ -168,7 +170,7 @@ class LocksTask:
     async def run_once(self) -> None:
         last_term, last_s = self._last
         term, now_s = self._last = self._leadership.status().term, self._leadership.clock.monotonic()
-        if term == last_term and self._state.lock_holder_count:
+        if term == last_term and (self._state.lock_holder_count or self._state.has_unlinked_lease):
             passed_ms = round(1000 * min(now_s - last_s, LOCKS_STEP_MAX_S))
             await self._leadership.propose_or_raise(ExpireLocks(HOLDER_SILENCE_MS, passed_ms, HOLDERS_BATCH))
 

@@ -62,6 +62,14 @@ class FileStatus(Part, frozen=True, array_like=True, gc=False):
     xattrs: tuple[
         tuple[str, bytes], ...
     ] = ()  # extended attributes by name: those of SYSTEM_XATTRS, all where they were asked for
+    link_count: int = 1  # names of a file, including those in deleted directories in the trash; 0: it has no live name
+    mtime_rest_ns: int = 0  # nanoseconds to add to `mtime_us`, 0 to 999
+    hole_size: int = 0  # bytes of a file that are holes and take no space
+
+    @property
+    def mtime_ns(self) -> int:
+        """The modification time in nanoseconds since 1970."""
+        return (self.mtime_us or self.mtime_ms * 1000) * 1000 + self.mtime_rest_ns
 
 
 class ListedDirectory(Part, frozen=True, array_like=True, gc=False):
@@ -145,6 +153,7 @@ class NewAttributes(Part, frozen=True, array_like=True, gc=False):
     drops_xattrs: bool = False  # those that are not in `xattrs` go
     xattr_flags: int = 0  # as of setxattr(2): 1: there must be none of these names yet, 2: there must be
     creator: tuple[int, int] | None = None  # user and group of what is new; what is there keeps its own
+    mtime_rest_ns: int = 0  # nanoseconds to add to `mtime_us`, 0 to 999; dropped before feature level 3
 
 
 TIME_NOW = -1
@@ -200,6 +209,9 @@ class LocatedFile(Part, frozen=True, array_like=True, gc=False):
     gid: int = 0
     mtime_us: int = 0
     link: bytes = b""
+    inode: int = 0
+    link_count: int = 1
+    mtime_rest_ns: int = 0
 
 
 class TrashEntry(Part, frozen=True, array_like=True, gc=False):
@@ -411,6 +423,10 @@ class SpaceStatus(Part, frozen=True, array_like=True):
     unclaimed_stored_size: int = 0
     inline_count: int = 0  # chunks whose bytes are in the replicated state, not on chunk servers yet
     inline_size: int = 0
+    unlinked_count: int = 0  # deleted files that are kept because a mount may have them open
+    unlinked_size: int = 0
+    inode_count: int = 0  # files and directories that count towards `inode_limit`, including deleted ones
+    inode_limit: int = 0
 
 
 class SurveyedExtent(Part, frozen=True, array_like=True, gc=False):

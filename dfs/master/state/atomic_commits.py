@@ -12,15 +12,15 @@ from dfs.master.state.content_commands import (
     check_content,
     check_replication,
     commit_many,
+    require_extents,
     resolve_file,
 )
-from dfs.master.state.namespace import shown
 from dfs.master.state.nodes import stored_size_of
 from dfs.master.state.parts import StateParts
-from dfs.master.state.quotas import Growth
+from dfs.master.state.quotas import Growth, growths
 from dfs.master.state.tree_commands import modification_us
 from dfs.net import messages as m
-from dfs.paths import join
+from dfs.paths import join, shown
 
 
 def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitManyReply:
@@ -32,11 +32,17 @@ def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitMan
     if len(paths) != len(command.files):
         raise InvalidArgument("duplicate file path in request")
     growth: list[Growth] = []
+    updated: set[int] = set()  # inodes with hard links that are updated in place
     made: set[str] = set()  # parent directories that this call will create
     for file in command.files:
         modification_us(parts, file.mtime_ms, file.attributes)
         resolved = resolve_file(parts, command, file.path, file.version)
         attributes_at(resolved, replication, file.attributes)
+        if resolved.aliases and resolved.node is not None and not resolved.breaks_link:
+            if resolved.node.inode in updated:
+                raise InvalidArgument(f"{shown(file.path)} is a hard link to another file in the same request")
+            updated.add(resolved.node.inode)
+            require_extents(resolved, len(file.extents))
         above = "/" + "/".join(file.path.split("/")[1 : len(resolved.chain)])
         names = int(resolved.node is None)
         for name in resolved.missing:
@@ -46,7 +52,7 @@ def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitMan
             names += above not in made
             made.add(above)
         size = sum(extent.length for extent in file.extents) * replication
-        growth.append(Growth(resolved, names, size - (0 if resolved.node is None else stored_size_of(resolved.node))))
+        growth += growths(resolved, names, size - (0 if resolved.node is None else stored_size_of(resolved.node)))
     parts.quotas.check(growth)
     parts.require_total(sum(item.names for item in growth), sum(item.stored_size for item in growth))
     reply = commit_many(parts, command)

@@ -19,12 +19,13 @@ from dfs.master.state.attributes import (
     creator_of,
     make_attributes,
 )
-from dfs.master.state.namespace import ResolvedPath, shown
+from dfs.master.state.namespace import ResolvedPath
 from dfs.master.state.nodes import Directory, File
 from dfs.master.state.parts import StateParts
-from dfs.master.state.tree_commands import existing, modification_us, require_expected, stat_reply
+from dfs.master.state.tree_commands import existing, modification_us, require_expected, rest_ns, stat_reply
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
+from dfs.paths import shown
 
 _TYPES: Final = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
 
@@ -36,7 +37,9 @@ def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
     mtime_us = node.mtime_us
     if command.attributes.mtime_us is not None:
         mtime_us = modification_us(parts, 0, command.attributes)
+        node.mtime_rest_ns = rest_ns(command.attributes)
     node.attributes, node.mtime_us, node.ctime_us = attributes, mtime_us, parts.changed_us(mtime_us)
+    parts.namespace.changed(resolved)
     return _reply(parts, resolved)
 
 
@@ -55,7 +58,7 @@ def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:
     attributes = changed(make_attributes(default, *creator_of(new), parts.replication, command.link), new)
     mtime_us = modification_us(parts, 0, new)
     parts.require_room(len(resolved.missing) + 1, 0, resolved)
-    file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, 0, extents.EMPTY)
+    file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, 0, extents.EMPTY, rest_ns(new))
     parts.namespace.create_file(resolved, file, parts.now_us)
     parts.has_links |= bool(command.link)
     return stat_reply(resolved)

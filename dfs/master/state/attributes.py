@@ -141,6 +141,18 @@ def without_attributes(command: CommandT) -> CommandT:
     return msgspec.structs.replace(command, **changes) if changes else command
 
 
+def without_nanoseconds(command: CommandT) -> CommandT:
+    """Return `command` in its feature level 2 form: times have microseconds, and a write gets its commit time."""
+    changes: dict[str, Any] = {}
+    if getattr(command, "mtime_ns", 0):
+        changes["mtime_ns"] = 0
+    if (new := getattr(command, "attributes", None)) is not None and new.mtime_rest_ns:
+        changes["attributes"] = msgspec.structs.replace(new, mtime_rest_ns=0)
+    if files := getattr(command, "files", ()):
+        changes["files"] = tuple(map(without_nanoseconds, files))
+    return msgspec.structs.replace(command, **changes) if changes else command
+
+
 def xattrs_size(xattrs: Iterable[tuple[str, bytes]]) -> int:
     """Return the total size of the names and values, in bytes."""
     return sum(len(name.encode("utf-8", "surrogatepass")) + len(value) for name, value in xattrs)

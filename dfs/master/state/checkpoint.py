@@ -19,22 +19,25 @@ from typing import Any
 import msgspec
 
 from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId
 from dfs.master.state import checkpoint_rows as dumped
 from dfs.master.state import extents
 from dfs.master.state.attributes import DIRECTORY_MODE, FILE_MODE, make_attributes, xattrs_size
 from dfs.master.state.chunkmap import FREE_STEP_MAX
 from dfs.master.state.commands import UPGRADE, refuse_unknown
+from dfs.master.state.index_build import IndexBuild
 from dfs.master.state.inline import on_servers
 from dfs.master.state.locks import Lock, LockKey
-from dfs.master.state.nodes import Directory, File, Node, account, time_us
+from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, account, time_us
 from dfs.master.state.parts import StateParts
 from dfs.master.state.quotas import Quota
+from dfs.master.state.restore import Frame, Restore
 from dfs.master.state.sessions import WRITER_ID_MAX, Session
 from dfs.master.state.sharing import share
 from dfs.master.state.tails import AppenderRecord, TailRecord
 from dfs.master.state.trash import Trashed
+from dfs.master.state.unlinked import Expired, Unlinked
 from dfs.master.state.views import GarbageChunk, RegisteredServer
 from dfs.paths import check_name
 
@@ -72,7 +75,9 @@ def dump(parts: StateParts) -> Iterator[bytes]:
     snapshots = (root for _, _, _, root in parts.snapshots.roots())
     has_attributes = parts.level >= LEVEL_ATTRIBUTES
     clocks = [(16, dumped.ClockRow(parts.now_us + 1))] if has_attributes else []
-    trees = chain([space.root], (entry.node for _, entry in trash.items()), snapshots)
+    trees = chain([space.root], (entry.node for _, entry in trash.items()), snapshots, parts.unlinked_trees())
+    nodes = dumped.InodeNodes if space.index is not None else dumped.FullNodes if has_attributes else dumped.Nodes
+    blocks = () if space.index is None else space.index.blocks()
     tables: list[tuple[type[dumped.Table], Iterator[tuple[int, dumped.Row]]]] = [
         (dumped.Servers, ((128, dumped.ServerRow(s.server_id, s.name, s.address, s.rack)) for s in servers)),
         (dumped.Chunks, _chunk_rows(parts)),
@@ -80,7 +85,8 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.TrashRows, ((32 + len(e.path), dumped.TrashRow(i, e.path, e.deleted_ms)) for i, e in trash.items())),
         (dumped.SnapshotRows, _snapshot_rows(parts)),
         (dumped.QuotaRows, ((32 + len(path), dumped.QuotaRow(path, *quota)) for path, quota in quotas)),
-        (dumped.FullNodes if has_attributes else dumped.Nodes, _node_rows(parts, trees)),
+        (dumped.UnlinkedRows, _unlinked_rows(parts)),
+        (nodes, _node_rows(parts, trees)),
         (dumped.Sessions, _session_rows(parts)),
         (dumped.TailRows, ((104 + len(tail.path), dumped.TailRow(*tail)) for tail in parts.tails.all())),
         (dumped.AppenderRows, _appender_rows(parts)),
@@ -90,6 +96,9 @@ def dump(parts: StateParts) -> Iterator[bytes]:
         (dumped.Clocks, iter(clocks)),
         (dumped.HolderRows, ((32, dumped.HolderRow(*row)) for row in parts.locks.holders())),
         (dumped.LockRows, _lock_rows(parts)),
+        (dumped.IndexRows, ((16 + len(block), dumped.IndexRow(first, block)) for first, block in blocks)),
+        (dumped.Progress, _progress_rows(parts)),
+        (dumped.PendingRows, _pending_rows(parts)),
     ]
     count = 0
     for table, rows in tables:
@@ -119,6 +128,29 @@ def _snapshot_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
         for name, created_ms in sorted(snapshot_dir.created_ms.items()):
             row = dumped.SnapshotRow(path, name, created_ms, snapshot_dir.content.inode, snapshot_dir.content.mtime_ms)
             yield 48 + len(path) + len(name), row
+
+
+def _unlinked_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
+    for number, entry in parts.unlinked.items():
+        yield 32 + len(entry.path), dumped.UnlinkedRow(number, entry.path, entry.until_ms)
+    for tree in parts.unlinked.expired:
+        yield 32 + len(tree.after), dumped.UnlinkedRow(0, tree.after, 0)
+
+
+def _progress_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
+    if parts.level >= LEVEL_INODES:
+        unlinked, build, restore = parts.unlinked, parts.index_build, parts.restore or Restore("", "")
+        lease = unlinked.clock_ms, unlinked.leased_until_ms, unlinked.next_id
+        building = (False, "", 0) if build is None else (True, build.after, build.trash_id)
+        stack = [[frame.path, frame.after] for frame in restore.stack]
+        yield 64, dumped.ProgressRow(*lease, *building, restore.path, restore.source, stack)
+
+
+def _pending_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
+    if parts.index_build is not None:
+        yield from ((16, dumped.PendingRow(inode)) for inode in parts.index_build.queue)
+    if parts.restore is not None:
+        yield from ((16, dumped.PendingRow(*pair)) for pair in parts.restore.inodes.items())
 
 
 def _node_rows(parts: StateParts, trees: Iterable[Node]) -> Iterator[tuple[int, dumped.Row]]:
@@ -152,7 +184,11 @@ def _node_rows(parts: StateParts, trees: Iterable[Node]) -> Iterator[tuple[int, 
             mode = 0 if attrs.mode == default else attrs.mode
             more = ctime_us, mode, attrs.uid, attrs.gid, attrs.link, attrs.xattrs
             row_size += xattrs_size(attrs.xattrs) if attrs.xattrs else 0
-            yield row_size, dumped.FullNodeRow(row, node.mtime_us % 1000, *more)
+            if parts.level < LEVEL_INODES:
+                yield row_size, dumped.FullNodeRow(row, node.mtime_us % 1000, *more)
+                continue
+            extra_links = node.link_count - 1 if isinstance(node, File) else 0
+            yield row_size, dumped.InodeRow(row, node.mtime_us % 1000, *more, node.mtime_rest_ns, extra_links)
 
     for tree in chain(trees, parts.released):
         yield from rows(tree)
@@ -245,6 +281,9 @@ class Loader:
         self.trash_node: Node | None = None  # root of the trash entry that is being loaded
         self.snapshot_rows: list[dumped.SnapshotRow] = []
         self.snapshot_nodes: list[Directory] = []
+        self.unlinked_rows: list[dumped.UnlinkedRow] = []
+        self.unlinked_nodes: list[Node] = []
+        self.has_progress = False
         # Interns chunk handles, so that files share the chunk map's key objects. Sharded so that no dict resize causes
         # a long pause, but into few enough shards that their memory is returned to the operating system when freed.
         self.keys: list[dict[ChunkHandle, ChunkHandle]] = [{} for _ in range(KEY_TABLES)]
@@ -285,6 +324,7 @@ class Loader:
             self._complete_trash()
             _require(self.trees >= 1 and self.trashed_count == len(self.trash_rows), "a tree is missing")
             self._finish_snapshots()
+            self._finish_inodes()
             unused = self.parts.chunks.unused_count
             _require(not unused, f"{unused} chunks are not referenced by any file")
             self.parts.moves.forget(self.parts.now_us, self.parts.namespace.next_id)
@@ -381,6 +421,35 @@ class Loader:
         lock = Lock(row.start, row.end, row.holder, row.owner, row.is_exclusive, row.pid)
         self.parts.locks.restore(LockKey(row.inode, row.is_flock), lock)
 
+    def _take_unlinked(self, row: dumped.UnlinkedRow) -> None:
+        self.unlinked_rows.append(row)
+
+    def _take_index(self, row: dumped.IndexRow) -> None:
+        if self.parts.namespace.index is None:
+            raise ValueError("an inode index before its feature level")
+        _require(row.block.startswith(b"\0") and row.block.endswith(b"\0"), "invalid block of the inode index")
+        self.parts.namespace.index.restore(row.first, row.block)
+
+    def _take_progress(self, row: dumped.ProgressRow) -> None:
+        parts, unlinked = self.parts, self.parts.unlinked
+        self.has_progress = True
+        unlinked.clock_ms, unlinked.leased_until_ms = row.lease_clock_ms, row.leased_until_ms
+        unlinked.next_id = row.next_unlinked_id
+        parts.namespace.adopt = parts.index_build = None
+        if row.is_building:
+            parts.index_build = IndexBuild(parts.namespace, (), row.build_after, row.build_trash_id)
+        if row.restore_path:
+            stack = [Frame(path, after) for path, after in row.restore_stack]
+            parts.restore = Restore(row.restore_path, row.restore_source, stack)
+
+    def _take_pending(self, row: dumped.PendingRow) -> None:
+        if self.parts.index_build is not None:
+            self.parts.index_build.queue.append(row.inode)
+        elif self.parts.restore is not None:
+            self.parts.restore.inodes[row.inode] = row.new_inode
+        else:
+            raise ValueError("pending work without an index build or a restore")
+
     def _take_level_1_node(self, row: dumped.NodeRow) -> None:
         self._take_node(dumped.FullNodeRow(row))
 
@@ -389,6 +458,11 @@ class Loader:
         _require(0 <= row.depth <= len(self.stack), "a node has no parent")
         self._close(row.depth)
         node = self._node(full)
+        if isinstance(full, dumped.InodeRow):
+            _require(full.mtime_rest_ns >= 0 <= full.extra_links, "invalid time or link count")
+            node.mtime_rest_ns = NANOSECONDS[full.mtime_rest_ns]
+            if isinstance(node, File):
+                node.link_count = full.extra_links + 1
         if row.depth:
             check_name(row.name)
             _require(self.last_names[-1] < row.name, "directory entries are out of order")
@@ -433,6 +507,8 @@ class Loader:
             if not isinstance(node, Directory):
                 raise ValueError("a snapshot root is not a directory")
             self.snapshot_nodes.append(node)
+        elif len(self.unlinked_nodes) < len(self.unlinked_rows):
+            self.unlinked_nodes.append(node)
         else:
             self.parts.released.append(node)
 
@@ -502,8 +578,24 @@ class Loader:
             _require(row.name not in snapshot_dir.created_ms, "duplicate snapshot")
             parts.snapshots.add(row.directory, row.name, root, row.created_ms)
             snapshot_dir.content.entries_changed(1000 * row.shelf_ms)
-        for path in sorted(parts.quotas):
+        for path in sorted(parts.quotas) if parts.restore is None else ():
             _require(isinstance(parts.namespace.find(path), Directory), "a file has a quota")
+
+    def _finish_inodes(self) -> None:
+        """Fill the unlinked list, and register each open tail under all names of its file."""
+        parts = self.parts
+        _require(self.has_progress == (parts.level >= LEVEL_INODES), "the progress row is missing or misplaced")
+        for row, node in zip(self.unlinked_rows, self.unlinked_nodes, strict=True):
+            if row.unlinked_id:
+                parts.unlinked.restore(row.unlinked_id, Unlinked(row.path, node, row.until_ms))
+            elif isinstance(node, Directory):
+                parts.unlinked.expired.append(Expired(node, row.path))
+            else:
+                raise ValueError("an expired tree is a file")
+        for tail in parts.tails.all() if parts.is_indexed else ():
+            names = parts.namespace.paths_of(parts.namespace.find(tail.path).inode)
+            parts.tails.close(tail.path)
+            parts.tails.open(tail, [name for name in names if name != tail.path])
 
 
 _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in checkpoint order
@@ -513,8 +605,10 @@ _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in check
     dumped.TrashRows: Loader._take_trash,
     dumped.SnapshotRows: Loader._take_snapshot,
     dumped.QuotaRows: Loader._take_quota,
+    dumped.UnlinkedRows: Loader._take_unlinked,
     dumped.Nodes: Loader._take_level_1_node,
     dumped.FullNodes: Loader._take_node,
+    dumped.InodeNodes: Loader._take_node,
     dumped.Sessions: Loader._take_session,
     dumped.TailRows: Loader._take_tail,
     dumped.AppenderRows: Loader._take_appender,
@@ -524,6 +618,9 @@ _TAKERS: dict[type[dumped.Table], Callable[[Loader, Any], None]] = {  # in check
     dumped.Clocks: Loader._take_clock,
     dumped.HolderRows: Loader._take_holder,
     dumped.LockRows: Loader._take_lock,
+    dumped.IndexRows: Loader._take_index,
+    dumped.Progress: Loader._take_progress,
+    dumped.PendingRows: Loader._take_pending,
 }
 _ORDER = list(_TAKERS)
 _TAGS = {table.__struct_config__.tag for table in (dumped.Start, *_ORDER, dumped.End)}

@@ -115,6 +115,71 @@ class FullNodes(msgspec.Struct, frozen=True, array_like=True, tag=15):
     rows: list[FullNodeRow]
 
 
+class InodeRow(FullNodeRow, frozen=True, array_like=True, gc=False):
+    """A node from LEVEL_INODES on."""
+
+    mtime_rest_ns: int = 0
+    extra_links: int = 0  # the link count minus 1
+
+
+class InodeNodes(msgspec.Struct, frozen=True, array_like=True, tag=20):
+    """Replaces `FullNodes` from LEVEL_INODES on. The trees of `UnlinkedRows` follow those of the snapshots."""
+
+    rows: list[InodeRow]
+
+
+class UnlinkedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An entry of the unlinked list. ID 0 marks an expired tree; its `path` is the last one removed from the index."""
+
+    unlinked_id: int
+    path: str
+    until_ms: int
+
+
+class UnlinkedRows(msgspec.Struct, frozen=True, array_like=True, tag=21):
+    rows: list[UnlinkedRow]  # in the order of the list, then the expired trees
+
+
+class IndexRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A block of the inode index (dfs.master.state.inodes)."""
+
+    first: int
+    block: bytes
+
+
+class IndexRows(msgspec.Struct, frozen=True, array_like=True, tag=22):
+    rows: list[IndexRow]  # in ascending order
+
+
+class ProgressRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The lease of the unlinked list, and the progress of the index build and of a restore."""
+
+    lease_clock_ms: int
+    leased_until_ms: int
+    next_unlinked_id: int
+    is_building: bool
+    build_after: str
+    build_trash_id: int
+    restore_path: str  # "" if no restore is in progress
+    restore_source: str
+    restore_stack: list[list[str]]  # [relative path, last name done]
+
+
+class Progress(msgspec.Struct, frozen=True, array_like=True, tag=23):
+    rows: list[ProgressRow]  # exactly one row; absent before LEVEL_INODES
+
+
+class PendingRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A directory in the queue of the index build, or a hard-linked file that a restore has given `new_inode`."""
+
+    inode: int
+    new_inode: int = 0
+
+
+class PendingRows(msgspec.Struct, frozen=True, array_like=True, tag=24):
+    rows: list[PendingRow]
+
+
 class ClockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The lowest timestamp that the next file change can get."""
 
@@ -293,6 +358,10 @@ Row: TypeAlias = (
     | InlineRow
     | HolderRow
     | LockRow
+    | UnlinkedRow
+    | IndexRow
+    | ProgressRow
+    | PendingRow
 )
 Table: TypeAlias = (
     Servers
@@ -312,5 +381,10 @@ Table: TypeAlias = (
     | InlineRows
     | HolderRows
     | LockRows
+    | InodeNodes
+    | UnlinkedRows
+    | IndexRows
+    | Progress
+    | PendingRows
 )
 Piece: TypeAlias = Start | Table | End

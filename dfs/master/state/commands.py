@@ -206,6 +206,7 @@ class CommitTail(m.Message, frozen=True, array_like=True):
     servers: tuple[ServerId, ...]
     appenders: tuple[AppenderState, ...]
     closed: tuple[bytes, ...]
+    written_ms: int = 0  # when the leader last saw the tail grow; 0 if unknown, and before LEVEL_INODES
 
 
 @m.message(0x081A)
@@ -223,6 +224,13 @@ class ExpireLocks(m.Message, frozen=True, array_like=True):
     idle_ms: int
     passed_ms: int
     limit: int
+
+
+@m.message(0x0821)
+class PinInodes(m.Message, frozen=True, array_like=True):
+    """Renew the lease of the mounts, and keep these open files in the unlinked list until it ends. Reply: Done."""
+
+    inodes: tuple[int, ...]
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -28,20 +28,22 @@ from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.extents import Packable
 from dfs.master.state.inline import CONTENT_SIZE_MAX, MEMORY_MAX
 from dfs.master.state.level1_errors import stored_text
-from dfs.master.state.namespace import ResolvedPath, files_below, shown
-from dfs.master.state.nodes import Directory, File, stored_size_of
-from dfs.master.state.parts import SIZE_TOTAL_MAX, StateParts
-from dfs.master.state.quotas import Growth
+from dfs.master.state.namespace import ResolvedPath, files_below, is_detached
+from dfs.master.state.nodes import NANOSECONDS, Directory, File, node_below, stored_size_of
+from dfs.master.state.parts import SIZE_TOTAL_MAX, TIME_MAX_MS, StateParts
+from dfs.master.state.quotas import Growth, growths
 from dfs.master.state.tree_commands import (
     check_subtree,
     existing,
     modification_us,
     require_content,
     require_expected,
+    rest_ns,
     stat_reply,
 )
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileFailure, NewAttributes, NewChunk, NewExtent, PackedFile
+from dfs.paths import is_below, shown
 
 CRC_MAX = 0xFFFFFFFF
 FAILURE_TEXT_MAX = 300  # characters; the session table stores the reply until the client acknowledges it
@@ -68,12 +70,15 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     content = check_content(parts, command.chunks, command.extents)
     attributes = attributes_at(resolved, replication, command.attributes)
     _require_room_for(parts, resolved, content.size * replication)
+    require_extents(resolved, len(content.extents))
     packed = _pack(content.extents, content.lengths)
-    file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, content.size, packed)
+    file = File(
+        0, 0, mtime_us, parts.changed_us(mtime_us), attributes, content.size, packed, rest_ns(command.attributes)
+    )
     if len(file.extents) == ID_SIZE:
         file.size = command.chunks[0].length  # share the chunk map's int object, which saves 32 bytes per file
     add_chunks(parts, command.chunks, content, replication)
-    _put(parts, resolved, file)
+    parts.namespace.put(resolved, file, parts.now_us)
     return stat_reply(resolved)
 
 
@@ -96,22 +101,24 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
         try:
             mtime_us = modification_us(parts, packed.mtime_ms, packed.attributes)
             resolved = resolve_file(parts, command, packed.path, packed.version)
-            goal = replication
+            goal, mtime_rest_ns = replication, rest_ns(packed.attributes)
             if resolved.node is not None and _is_repack(parts, command, packed):
                 mtime_us, goal = resolved.node.mtime_us, resolved.node.attributes.replication
+                mtime_rest_ns = resolved.node.mtime_rest_ns
+            require_extents(resolved, len(extents))
             size = sum(length for _, _, length in extents)
             attributes = attributes_at(resolved, goal, packed.attributes)
             if not isinstance(command, m.CommitTogether):  # checked as a group: one file may shrink to fit another
                 _require_room_for(parts, resolved, size * goal)
             packed_extents = _pack(extents, content.lengths)
-            file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, size, packed_extents)
+            file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, size, packed_extents, mtime_rest_ns)
         except DfsError as error:
             failures.append(FileFailure(index, error.code, stored_text(error.message, parts.level)[:FAILURE_TEXT_MAX]))
             continue
         for handle, _, _ in extents:
             if handle != packing.HOLE:
                 parts.chunks.reference(handle, goal)
-        _put(parts, resolved, file)
+        parts.namespace.put(resolved, file, parts.now_us)
     for chunk in command.chunks:
         parts.chunks.dereference(chunk.handle, replication, parts.clock_ms)
     return m.CommitManyReply(tuple(failures))
@@ -128,7 +135,7 @@ def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether
     found: set[str] = set()
     for file in command.files:
         directory = file.path.rpartition("/")[0]
-        if directory in found:
+        if directory in found and not (parts.is_indexed and _has_links(parts, file.path)):
             continue
         try:
             parts.namespace.locate(file.path, parents=command.parents)
@@ -139,10 +146,20 @@ def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether
         found.add(directory)
 
 
+def _has_links(parts: StateParts, path: str) -> bool:
+    """Whether the file at a path has other names, whose directories must be unshared as well."""
+    node = node_below(parts.namespace.root, path.split("/")[1:])
+    return isinstance(node, File) and node.link_count > 1
+
+
 def resolve_file(
     parts: StateParts, command: m.CommitFile | m.CommitMany | m.CommitTogether, path: str, version: int = 0
 ) -> ResolvedPath:
-    """Resolve the path of a file to create or replace, checking the overwrite flag or the expected `version`."""
+    """Resolve the path of a file to create or replace, checking the overwrite flag or the expected `version`.
+
+    With a version the file is updated in place, under all of its names. Without one only this name is replaced, so that
+    `put -f` does not overwrite the other hard links of a `cp -al` backup.
+    """
     resolved = parts.namespace.locate(path, parents=command.parents)
     old = resolved.node
     if isinstance(old, Directory):
@@ -157,6 +174,7 @@ def resolve_file(
             raise Conflict(f"{shown(path)} changed: it no longer has version {version}")
     elif old is not None and not command.overwrite:
         raise AlreadyExists(f"{shown(path)} already exists; use overwrite to replace it")
+    resolved.breaks_link = bool(resolved.aliases) and not version and not is_detached(resolved.path)
     return resolved
 
 
@@ -176,15 +194,34 @@ def _require_room_for(parts: StateParts, resolved: ResolvedPath, stored_size: in
     parts.require_room(len(resolved.missing) + (resolved.node is None), stored_size - replaced_size, resolved)
 
 
-def _put(parts: StateParts, resolved: ResolvedPath, file: File) -> None:
-    if resolved.node is None:
-        parts.namespace.create_file(resolved, file, parts.now_us)
-    else:
-        parts.release(parts.namespace.set_content(resolved, file))
+def extents_max(file: File | None) -> int:
+    """Return the extent limit of a file. Each of its names holds references to all of its chunks."""
+    return packing.EXTENTS_MAX // (1 if file is None else file.link_count)
+
+
+def require_extents(resolved: ResolvedPath, count: int) -> None:
+    """Raise `LimitExceeded` if new content with `count` extents is too much for a file with hard links."""
+    file = resolved.node
+    if resolved.aliases and not resolved.breaks_link and isinstance(file, File) and count > extents_max(file):
+        raise _too_many(resolved.path, count, file)
+
+
+def _written(parts: StateParts, mtime_ns: int, file: File, size: int = 0, packed: bytes = b"") -> File:
+    """Return new content for `file` that was written at `mtime_ns` (0: now)."""
+    if not mtime_ns:
+        return File(0, 0, parts.now_us, parts.now_us, file.attributes, size, packed)
+    mtime_us, rest = divmod(mtime_ns, 1000)
+    return File(0, 0, mtime_us, parts.now_us, file.attributes, size, packed, NANOSECONDS[rest])
+
+
+def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
+    if not 0 <= command.mtime_ns <= TIME_MAX_MS * 1_000_000:
+        raise InvalidArgument(f"modification time {command.mtime_ns} ns is not between 1970 and the year 9999")
 
 
 def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     """Append extents to a file. An empty append leaves an existing file unchanged."""
+    _check_time(command)
     resolved = parts.namespace.locate(command.path)
     file = resolved.node
     if isinstance(file, Directory):
@@ -198,9 +235,9 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     attributes = new_file(parts.replication, command.attributes) if file is None else file.attributes
     replication, size = attributes.replication, content.size
     held = 0 if file is None else packing.count(file.extents)
-    if held + len(content.extents) > packing.EXTENTS_MAX:
+    if held + len(content.extents) > extents_max(file):
         raise LimitExceeded(
-            f"{shown(command.path)} has {held} extents and would exceed the limit of {packing.EXTENTS_MAX}; "
+            f"{shown(command.path)} has {held} extents and would exceed the limit of {extents_max(file)}; "
             "merge them with `dfs compact`, or append larger blocks"
         )
     parts.require_room(int(file is None), size * replication, resolved)
@@ -214,9 +251,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
         packed = joined if file.size else _pack(content.extents, content.lengths)
         add_chunks(parts, command.chunks, content, replication)
         # The new extent list takes over the old list's chunk references, so the old content is not released.
-        parts.namespace.set_content(
-            resolved, File(0, 0, parts.now_us, parts.now_us, attributes, file.size + size, packed)
-        )
+        parts.namespace.set_content(resolved, _written(parts, command.mtime_ns, file, file.size + size, packed))
     return stat_reply(resolved)
 
 
@@ -227,7 +262,16 @@ def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplic
     if isinstance(node, Directory) and not command.recursive:
         raise IsADirectory(f"{shown(command.path)} is a directory; setrep -R changes all files below it")
     check_subtree(node, command.path)
-    parts.require_room(0, node.size * command.replication - stored_size_of(node), resolved, is_inside=True)
+    linked = _locate_linked(parts, resolved) if isinstance(node, Directory) else [resolved]
+    growth = [Growth(resolved, 0, node.size * command.replication - stored_size_of(node), is_inside=True)]
+    growth += [
+        Growth(name, 0, name.node.size * (command.replication - name.node.replication))
+        for one in linked
+        for name in one.aliases
+        if isinstance(name.node, File) and not is_below(name.path, command.path)
+    ]
+    parts.quotas.check(growth)
+    parts.require_total(0, sum(item.stored_size for item in growth))
     for path in parts.quotas.paths_below(command.path):
         inner = parts.namespace.find(path)
         if isinstance(inner, Directory):
@@ -237,7 +281,19 @@ def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplic
         for handle in packing.handles(file.extents):
             parts.chunks.change_replication(handle, file.replication, command.replication)
     parts.namespace.set_replication(resolved, command.replication)
+    for one in linked:
+        parts.namespace.changed(one)
     return m.SetReplicationReply(node.file_count if isinstance(node, Directory) else 1)
+
+
+def _locate_linked(parts: StateParts, directory: ResolvedPath) -> list[ResolvedPath]:
+    """Locate one name below a directory of each file that has hard links."""
+    assert directory.node is not None, "the path does not exist"
+    inodes = dict.fromkeys(file.inode for file in files_below(directory.node) if file.link_count > 1)
+    names = (
+        next(path for path in parts.namespace.paths_of(inode) if is_below(path, directory.path)) for inode in inodes
+    )
+    return [parts.namespace.locate(path) for path in names]
 
 
 def check_replication(replication: int) -> None:
@@ -360,6 +416,7 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
     """Shorten a file, or extend it with a hole. Truncated content is released immediately."""
     resolved, file = _existing_file(parts, command.path)
     _require_version(command, file)
+    _check_time(command)
     if command.size > file.size and parts.level >= LEVEL_HOLES:
         return _extend_with_hole(parts, command, resolved, file)
     if not 0 <= command.size <= file.size:
@@ -370,7 +427,7 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
     if command.size < file.size:
         split = packing.split(file.extents, file.size, command.size, file.size)
         rest = b"" if split.before is None else packing.pack([split.before], _end(split))
-        _replace(parts, resolved, split, rest, command.size, (parts.now_us, parts.now_us))
+        _replace(parts, resolved, split, rest, _written(parts, command.mtime_ns, file, command.size))
     return stat_reply(resolved)
 
 
@@ -380,14 +437,13 @@ def _require_version(command: m.Truncate | m.WriteRange, file: File) -> None:
 
 
 def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: ResolvedPath, file: File) -> m.StatReply:
-    if packing.count(file.extents) >= packing.EXTENTS_MAX:
-        raise _too_many(command.path, packing.EXTENTS_MAX + 1)
+    if packing.count(file.extents) >= extents_max(file):
+        raise _too_many(command.path, extents_max(file) + 1, file)
     gap = command.size - file.size
     parts.require_room(0, gap * file.replication, resolved)
     records = packing.expand(file.extents, file.size) + packing.pack([(packing.HOLE, 0, gap)], file.size)
     # The new extent list takes over the old list's chunk references, so the old content is not released.
-    content = File(0, 0, parts.now_us, parts.now_us, file.attributes, command.size, records)
-    parts.namespace.set_content(resolved, content)
+    parts.namespace.set_content(resolved, _written(parts, command.mtime_ns, file, command.size, records))
     return stat_reply(resolved)
 
 
@@ -395,6 +451,7 @@ def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
     """Overwrite a byte range with new extents. O(log extents + replaced extents), plus one copy of the list."""
     resolved, file = _existing_file(parts, command.path)
     _require_version(command, file)
+    _check_time(command)
     gap = max(0, command.offset - file.size) if parts.level >= LEVEL_HOLES else 0
     if not 0 <= command.offset <= file.size + gap:
         raise InvalidArgument(
@@ -418,12 +475,15 @@ def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
         *([split.after] if split.after else []),
     ]
     count = (len(split.head) + len(split.tail)) // packing.RECORD.size + len(middle)
-    if count > packing.EXTENTS_MAX:
-        raise _too_many(command.path, count)
+    if count > extents_max(file):
+        raise _too_many(command.path, count, file)
     parts.require_room(0, (size - file.size) * file.replication, resolved)
     add_chunks(parts, command.chunks, content, file.replication)
-    times = (file.mtime_us, file.ctime_us) if command.is_same_content else (parts.now_us, parts.now_us)
-    _replace(parts, resolved, split, packing.pack(middle, _end(split)) + split.tail, size, times)
+    if command.is_same_content:
+        new = File(0, 0, file.mtime_us, file.ctime_us, file.attributes, size, b"", file.mtime_rest_ns)
+    else:
+        new = _written(parts, command.mtime_ns, file, size)
+    _replace(parts, resolved, split, packing.pack(middle, _end(split)) + split.tail, new)
     return stat_reply(resolved)
 
 
@@ -432,10 +492,14 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
     resolved, file = _existing_file(parts, command.target)
     sources = _concat_sources(parts, command)
     held = packing.count(file.extents) + sum(packing.count(source.extents) for _, source in sources)
-    if held > packing.EXTENTS_MAX:
-        raise _too_many(command.target, held)
+    if held > extents_max(file):
+        raise _too_many(command.target, held, file)
+    inodes = {file.inode, *(source.inode for _, source in sources)}
+    if parts.is_indexed and not command.keep_sources and len(inodes) <= len(sources):
+        raise InvalidArgument("concat cannot remove sources that are hard links to each other or to the target")
     added = sum(source.size for _, source in sources)
-    growth = [Growth(resolved, 0, added * file.replication)]
+    growth = growths(resolved, 0, added * file.replication)
+    parts.require_former_room(resolved, added * file.replication)
     if not command.keep_sources:
         growth += [Growth(found, -1, -stored_size_of(source)) for found, source in sources]
     parts.quotas.check(growth)
@@ -451,7 +515,7 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
         parts.namespace.set_content(resolved, content)  # the new extent list takes over the old references
     if not command.keep_sources:
         for found, _ in sources:
-            parts.release(parts.namespace.unlink(found, parts.now_us))
+            parts.namespace.discard(found, parts.now_us)
     return stat_reply(resolved)
 
 
@@ -476,16 +540,14 @@ def _end(split: packing.Split) -> int:
     return packing.end(split.head) if split.head else 0
 
 
-def _replace(
-    parts: StateParts, resolved: ResolvedPath, split: packing.Split, rest: bytes, size: int, times: tuple[int, int]
-) -> None:
-    """Set the extent list to `cut.head + rest`, reference the partly kept extents and release the removed ones."""
+def _replace(parts: StateParts, resolved: ResolvedPath, split: packing.Split, rest: bytes, content: File) -> None:
+    """Commit `content` with the extents `split.head + rest`; reference the partly kept ones, release the removed."""
     file = resolved.node
     assert isinstance(file, File), "only a file has content"
     for left in (split.before, split.after):
         if left is not None and left.handle != packing.HOLE:
             parts.chunks.reference(left.handle, file.replication)
-    content = File(0, 0, *times, file.attributes, size, _shortest_form(parts, split.head + rest))
+    content.extents = _shortest_form(parts, split.head + rest)
     old = parts.namespace.set_content(resolved, content)
     if split.removed:
         old.extents = packing.pack(split.removed)
@@ -503,7 +565,7 @@ def _shortest_form(parts: StateParts, records: bytes) -> bytes:
     return records
 
 
-def _too_many(path: str, count: int) -> LimitExceeded:
+def _too_many(path: str, count: int, file: File) -> LimitExceeded:
     return LimitExceeded(
-        f"{shown(path)} would have {count} extents, the limit is {packing.EXTENTS_MAX}; merge them with `dfs compact`"
+        f"{shown(path)} would have {count} extents, the limit is {extents_max(file)}; merge them with `dfs compact`"
     )

@@ -62,6 +62,17 @@ def handles(packed: bytes) -> Iterator[ChunkHandle]:
                 yield ChunkHandle(record[0])
 
 
+def hole_size(packed: bytes) -> int:
+    """Return the number of bytes in holes. The cost depends on the number of holes, not of extents."""
+    total, position = 0, packed.find(HOLE)
+    while position >= 0:
+        if not position % RECORD.size:
+            start = _END.unpack_from(packed, position - _END.size)[0] if position else 0
+            total += RECORD.unpack_from(packed, position)[2] - start
+        position = packed.find(HOLE, position - position % RECORD.size + RECORD.size)
+    return total
+
+
 def window(packed: bytes, size: int, first: int, limit: int) -> tuple[int, tuple[Extent, ...]]:
     """Return the file offset of extent `first` and up to `limit` extents from there. `size` is the file size."""
     packed = expand(packed, size)

@@ -54,6 +54,8 @@ def expire_locks(parts: StateParts, command: ExpireLocks) -> m.Done:
     if command.passed_ms < 0:
         raise InvalidArgument(f"elapsed time must not be negative, got {command.passed_ms} ms")
     parts.locks.expire(command.idle_ms, command.passed_ms, command.limit)
+    if parts.is_indexed:
+        parts.unlinked.clock_ms += command.passed_ms
     return m.Done()
 
 

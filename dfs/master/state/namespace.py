@@ -9,23 +9,48 @@ keeps an upper bound on the length and depth of the paths below it (`Directory.e
 entries are added but does not shrink when they are removed. It nearly always decides the check alone. Otherwise the
 check scans the subdirectories whose bound is too high, and on success tightens their bounds to avoid a repeat scan. The
 result depends only on the tree, never on the cached bounds, so all masters agree.
+
+From feature level 3 on, the inode index maps an inode back to its paths. Subtrees in the trash and in the unlinked list
+have internal *detached* paths, so command handlers work on them as on live files. Each name of a file with hard links
+has its own `File` record. `locate` resolves all of them, and `changed` copies a change to the others, so totals, chunk
+references and snapshots need no special case.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from dfs.errors import InvalidName, NotADirectory, NotFound, ReadOnly
+from dfs.ids import ID_SIZE
 from dfs.master.state.attributes import DIRECTORY_MODE, plain, with_replication
 from dfs.master.state.extents import count as extent_count
+from dfs.master.state.extents import hole_size
+from dfs.master.state.inodes import DETACHED, ROOT_INODE, InodeIndex
 from dfs.master.state.nodes import Directory, File, Node, account, name_size, node_below
 from dfs.master.state.sharing import Sharing, take_totals
+from dfs.master.state.tails import TailTable
+from dfs.master.state.trash import Trash, Trashed
+from dfs.master.state.unlinked import Unlinked, UnlinkedList
 from dfs.net.parts import SYSTEM_XATTRS, FileStatus, Kind
-from dfs.paths import PATH_DEPTH_MAX, PATH_SIZE_MAX, ROOT, SNAPSHOTS, SNAPSHOTS_MARK, join, split, split_snapshot
+from dfs.paths import (
+    INODE_MARK,
+    PATH_DEPTH_MAX,
+    PATH_SIZE_MAX,
+    ROOT,
+    SNAPSHOTS,
+    SNAPSHOTS_MARK,
+    check_canonical,
+    join,
+    shown,
+    split,
+    split_snapshot,
+)
 
 FIRST_ID = 2  # the first inode or version number to be allocated; the root has inode 1
-_SHOWN_MAX = 200  # characters of a path in an error message
+_TRASH, _UNLINKED = "t", "u"
 
 
 @dataclass(slots=True)
@@ -40,15 +65,42 @@ class ResolvedPath:
     missing: tuple[str, ...]
     name: str  # "" for the root
     node: Node | None
+    aliases: Sequence[ResolvedPath] = ()  # the other names of a file with hard links; set only by `locate`
+    breaks_link: bool = False  # the command replaces this name with a new file and leaves the other names alone
 
     @property
     def is_root(self) -> bool:
         return not self.chain
 
 
-def shown(path: str) -> str:
-    """Quote a path for an error message, truncating a long one."""
-    return repr(path) if len(path) <= _SHOWN_MAX else f"{path[:_SHOWN_MAX]!r}…"
+def trash_path(trash_id: int) -> str:
+    """Return the internal path of a trash entry. Requests cannot name it; they reach it by inode."""
+    return f"{INODE_MARK}{_TRASH}{trash_id}"
+
+
+def unlinked_path(number: int) -> str:
+    """Return the internal path of an entry of the unlinked list."""
+    return f"{INODE_MARK}{_UNLINKED}{number}"
+
+
+def is_detached(path: str) -> bool:
+    """Whether a resolved path is in the trash or in the unlinked list."""
+    return path.startswith(INODE_MARK)
+
+
+def detached_name(path: str) -> str:
+    """Return the name under which the root of a detached path is indexed."""
+    return path[len(INODE_MARK) :].partition("/")[0]
+
+
+def unlinked_id(path: str) -> int | None:
+    """Return the ID of the entry of the unlinked list that contains `path`, if any."""
+    return int(detached_name(path)[1:]) if path.startswith(INODE_MARK + _UNLINKED) else None
+
+
+def _components(path: str) -> Sequence[str]:
+    """Split a live or detached path that needs no validation."""
+    return () if path == ROOT else path[len(INODE_MARK) if is_detached(path) else 1 :].split("/")
 
 
 def walk(node: Node) -> Iterator[Node]:
@@ -66,8 +118,9 @@ def files_below(node: Node) -> Iterator[File]:
     return (found for found in walk(node) if isinstance(found, File))
 
 
-def status_of(path: str, node: Node) -> FileStatus:
-    return statuses_of(((path, node),))[0]
+def status_of(path: str, node: Node, *, with_xattrs: bool = False) -> FileStatus:
+    status = statuses_of(((path, node),), with_xattrs=with_xattrs)[0]
+    return replace(status, link_count=0) if path.startswith(INODE_MARK) else status
 
 
 def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = False) -> tuple[FileStatus, ...]:
@@ -103,6 +156,9 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
                 node.ctime_us,
                 attrs.link,
                 xattrs,
+                node.link_count,
+                node.mtime_rest_ns,
+                hole_size(node.extents) if len(node.extents) > ID_SIZE else 0,
             )
         else:
             status = FileStatus(
@@ -124,6 +180,8 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
                 node.ctime_us,
                 attrs.link,
                 xattrs,
+                1,
+                node.mtime_rest_ns,
             )
         found.append(status)
     return tuple(found)
@@ -164,19 +222,28 @@ def descend(root: Directory, parts: Sequence[str], path: str) -> Node:
 
 
 class Namespace:
-    """The live directory tree. The methods that modify it assume that the caller has validated the operation.
+    """The live directory tree, the trash and the unlinked list.
 
-    `sharing` copies a directory's entry table before a change if a snapshot shares the table.
+    The methods that modify them assume that the caller has validated the operation. `sharing` copies a directory's
+    entry table before a change if a snapshot shares the table.
     """
 
     def __init__(self, sharing: Sharing) -> None:
         self.sharing = sharing
-        self.root = Directory(1, 0, 0)
+        self.root = Directory(ROOT_INODE, 0, 0)
+        self.trash = Trash()
+        self.unlinked = UnlinkedList()
+        self.tails = TailTable()
         self.next_id = FIRST_ID  # one counter for inodes and versions, so that new content never reuses a version
+        self.index: InodeIndex | None = None  # None before feature level 3
+        self.adopt: Callable[[Directory, str, Node], None] | None = None  # set while the index is being built
+        self.changes: list[tuple[int, str, int]] = []  # by the current command, as in `FollowChangesReply.inodes`
 
     def allocate_id(self) -> int:
         self.next_id += 1
         return self.next_id - 1
+
+    # --- lookup
 
     def locate(self, path: str, *, parents: bool = False) -> ResolvedPath:
         """Resolve a path for writing. Its directories are unshared from snapshots, so the result may be modified.
@@ -186,47 +253,122 @@ class Namespace:
         """
         if SNAPSHOTS_MARK in path:
             check_changeable(path)
-        return self.look(path, parents=parents, is_to_change=True)
+        resolved = self._locate(path, self._split(path), parents, self.sharing.unshare)
+        if resolved.node is None and self.index is not None and not path.isascii():
+            for name in (*resolved.missing, resolved.name):
+                check_canonical(name)
+        return resolved
 
-    def look(self, path: str, *, parents: bool = False, is_to_change: bool = False) -> ResolvedPath:
-        """Resolve a path for reading. Only `locate` passes `is_to_change`."""
-        parts = split(path)
-        if not parts:
+    def force(self, path: str, *, parents: bool = False) -> ResolvedPath:
+        """Resolve a valid path for writing. Unlike `locate` this never fails, at the cost of unbounded copying."""
+        return self._locate(path, _components(path), parents, self.sharing.unshare_now)
+
+    def _locate(
+        self, path: str, names: Sequence[str], parents: bool, unshare: Callable[[Directory], None]
+    ) -> ResolvedPath:
+        resolved = self._walk(path, names, parents, unshare)
+        node = resolved.node
+        if isinstance(node, File) and node.link_count > 1:
+            others = (other for other in self.paths_of(node.inode) if other != path)
+            resolved.aliases = [self._walk(other, _components(other), False, unshare) for other in others]
+        return resolved
+
+    def look(self, path: str, *, parents: bool = False) -> ResolvedPath:
+        """Resolve a path for reading."""
+        return self._walk(path, self._split(path), parents, None)
+
+    def _split(self, path: str) -> Sequence[str]:
+        if self.index is None:
+            return split(path, has_escapes=False)
+        return _components(path) if path.startswith(INODE_MARK) else split(path)
+
+    def _walk(
+        self, path: str, names: Sequence[str], parents: bool, unshare: Callable[[Directory], None] | None
+    ) -> ResolvedPath:
+        if not names:
             return ResolvedPath(path, [], (), "", self.root)
-        directory = self.root
-        chain = [directory]
-        for index, name in enumerate(parts[:-1]):
-            if is_to_change and directory.entries.sharers > 1:
-                self.sharing.unshare(directory)
-            child = directory.entries.get(name)
-            if child is None:
+        adopt = self.adopt if unshare is not None else None
+        chain: list[Directory] = []
+        node: Node | None = self.root
+        for depth, name in enumerate(names):
+            if node is None:
                 if parents:
-                    return ResolvedPath(path, chain, parts[index:-1], parts[-1], None)
-                raise NotFound(f"{shown(path)}: directory {shown('/' + '/'.join(parts[: index + 1]))} does not exist")
-            if isinstance(child, File):
-                raise NotADirectory(f"{shown(path)}: {shown('/' + '/'.join(parts[: index + 1]))} is a file")
-            directory = child
+                    return ResolvedPath(path, chain, tuple(names[depth - 1 : -1]), names[-1], None)
+                raise NotFound(f"{shown(path)}: directory {shown('/' + '/'.join(names[:depth]))} does not exist")
+            if isinstance(node, File):
+                raise NotADirectory(f"{shown(path)}: {shown('/' + '/'.join(names[:depth]))} is a file")
+            if not depth and path.startswith(INODE_MARK):
+                directory, entry = self._detached(name)
+                node = entry.node
+            else:
+                directory = node
+                if unshare is not None and directory.entries.sharers > 1:
+                    unshare(directory)
+                node = directory.entries.get(name)
             chain.append(directory)
-        if is_to_change and directory.entries.sharers > 1:
-            self.sharing.unshare(directory)
-        return ResolvedPath(path, chain, (), parts[-1], directory.entries.get(parts[-1]))
+            if adopt is not None and node is not None:
+                adopt(directory, name, node)
+        return ResolvedPath(path, chain, (), names[-1], node)
+
+    def _detached(self, name: str) -> tuple[Directory, Trashed | Unlinked]:
+        """Return the totals and the entry for the first component of a detached path."""
+        area = self.trash if name.startswith(_TRASH) else self.unlinked
+        entry = area.get(int(name[1:])) if name[1:].isascii() and name[1:].isdigit() else None
+        if entry is None:
+            raise NotFound("the file was deleted")
+        return area.totals, entry
 
     def find(self, path: str) -> Node:
         """Return the node at a path, for reading only; raise `NotFound`, `NotADirectory` or `InvalidName`."""
-        node = node_below(self.root, split(path))
+        node = None if path.startswith(INODE_MARK) else node_below(self.root, split(path, self.index is not None))
         if node is None:
-            self.look(path)  # raises a more specific error if an ancestor is the problem
+            node = self.look(path).node  # raises a more specific error if an ancestor is the problem
+        if node is None:
             raise NotFound(f"{shown(path)} does not exist")
         return node
 
+    def node_at(self, path: str) -> Node | None:
+        """Return the node at a path from `paths_of`, for reading only. The path may exceed the length limits."""
+        return self._walk(path, _components(path), False, None).node
+
+    def former_path(self, path: str) -> str:
+        """Return the path from which the root of a detached path was deleted."""
+        return self._detached(detached_name(path))[1].path
+
+    def paths_of(self, inode: int) -> list[str]:
+        """Return all paths of an inode, live ones first. The list is empty if the inode has been released."""
+        if inode == ROOT_INODE:
+            return [ROOT]
+        assert self.index is not None, "inodes are not indexed before feature level 3"
+        found = []
+        for entry in self.index.entries(inode):
+            parent, names = entry[0], [entry[1]]
+            while parent > ROOT_INODE and (above := self.index.entries(parent)):
+                parent, name = above[0]
+                names.append(name)
+            if parent in (ROOT_INODE, DETACHED):
+                found.append((ROOT if parent == ROOT_INODE else INODE_MARK) + "/".join(reversed(names)))
+        return sorted(found, key=is_detached) if len(found) > 1 else found
+
+    def unlinked_name(self, inode: int) -> str | None:
+        """Return a path of an inode that exists only in the unlinked list, or None."""
+        paths = self.paths_of(inode)
+        return paths[0] if paths and all(unlinked_id(path) is not None for path in paths) else None
+
+    # --- names
+
     def link(self, resolved: ResolvedPath, node: Node, now_us: int) -> None:
-        """Insert `node` at a vacant path. Missing ancestors are created with the node's owner and group."""
+        """Insert `node` at a vacant path. Missing ancestors are created with the node's owner and group.
+
+        A node with inode 0 gets a new inode number. Only the node itself is indexed, not its descendants.
+        """
         for name in resolved.missing:
             attributes = plain(DIRECTORY_MODE, node.attributes.uid, node.attributes.gid, 0)
             directory = Directory(self.allocate_id(), now_us, now_us, attributes)
             self._link(resolved, name, directory, now_us)
             resolved.chain.append(directory)
         resolved.missing = ()
+        node.inode = node.inode or self.allocate_id()
         self._link(resolved, resolved.name, node, now_us)
         resolved.node = node
 
@@ -237,6 +379,9 @@ class Namespace:
         account(chain, node, 1)
         if chain[-1].extend_bounds(name, node):
             self.propagate_bounds(resolved)
+        if self.index is not None:
+            self.index.add(node.inode, chain[-1].inode, name)
+            self.changes.append((chain[-1].inode, name, node.inode))
 
     def propagate_bounds(self, resolved: ResolvedPath) -> None:
         """Propagate the parent directory's path length and depth bounds up to the root."""
@@ -246,19 +391,112 @@ class Namespace:
                 return
 
     def unlink(self, resolved: ResolvedPath, now_us: int) -> Node:
-        """Remove and return the node at a path other than the root."""
-        node = resolved.node
+        """Remove and return the node at a path other than the root. The caller must put it somewhere else."""
+        node, parent = resolved.node, resolved.chain[-1]
         assert node is not None, "nothing to unlink"
-        resolved.chain[-1].entries.remove(resolved.name)
-        resolved.chain[-1].entries_changed(now_us)
+        parent.entries.remove(resolved.name)
+        parent.entries_changed(now_us)
         account(resolved.chain, node, -1)
         resolved.node = None
+        if self.index is not None:
+            self.index.remove(node.inode, parent.inode, resolved.name)
+            self.changes.append((parent.inode, resolved.name, node.inode))
         return node
+
+    def add_name(self, source: ResolvedPath, target: ResolvedPath, now_us: int) -> None:
+        """Make the vacant path `target` a hard link to the file at `source`."""
+        assert isinstance(source.node, File), "only a file can have hard links"
+        file = self.sharing.clone_file(source.node)
+        file.ctime_us = now_us
+        self.link(target, file, now_us)
+        target.aliases = [source, *source.aliases]
+        self.changed(target)
+
+    def discard(self, resolved: ResolvedPath, now_us: int) -> None:
+        """Remove a name without using the trash. A subtree that has no other live name goes to the unlinked list."""
+        node, aliases = self.unlink(resolved, now_us), resolved.aliases
+        resolved.aliases = ()
+        if self.index is None:
+            self.sharing.release(node)
+        elif aliases and not is_detached(aliases[0].path):
+            self.sharing.release(node)
+            survivor = aliases[0]
+            assert survivor.node is not None, "an indexed path does not exist"
+            survivor.aliases, survivor.node.ctime_us = aliases[1:], now_us
+            self.changed(survivor)
+        else:
+            self.keep_unlinked(resolved.path, node)
+
+    def keep_unlinked(self, former_path: str, node: Node) -> str:
+        """Put a node that has no name into the unlinked list; return its detached path."""
+        return self._index_detached(unlinked_path(self.unlinked.add(former_path, node)), node)
+
+    def move_to_trash(self, resolved: ResolvedPath, now_us: int, now_ms: int) -> int:
+        """Move the subtree at a path to the trash; return the ID of its entry."""
+        node = self.unlink(resolved, now_us)
+        trash_id = self.trash.add(Trashed(resolved.path, node, now_ms))
+        self._index_detached(trash_path(trash_id), node)
+        return trash_id
+
+    def _index_detached(self, path: str, node: Node) -> str:
+        if self.index is not None:
+            self.index.add(node.inode, DETACHED, detached_name(path))
+        return path
+
+    def purge(self, trash_ids: list[int]) -> int:
+        """Remove a run of entries from the trash; return their logical size in bytes."""
+        for trash_id in trash_ids if self.adopt is not None else ():
+            self.force(trash_path(trash_id))
+        entries = self.trash.remove(trash_ids)
+        size = sum(entry.node.size for entry in entries)
+        for trash_id, entry in zip(trash_ids, entries, strict=True):
+            if self.index is None:
+                self.sharing.release(entry.node)
+            else:
+                path = trash_path(trash_id)
+                self.index.remove(entry.node.inode, DETACHED, detached_name(path))
+                self.tails.move(path, self.keep_unlinked(entry.path, entry.node))
+        return size
+
+    def attach(self, source: ResolvedPath, target: ResolvedPath, now_us: int) -> None:
+        """Move an entry of the trash or of the unlinked list to the vacant path `target`."""
+        node, number = source.node, int(source.name[1:])
+        assert node is not None, "nothing to attach"
+        if source.name.startswith(_TRASH):
+            self.trash.remove([number])
+        else:
+            self.unlinked.remove(number)
+        if self.index is not None:
+            self.index.remove(node.inode, DETACHED, source.name)
+        self.link(target, node, now_us)
+        target.aliases = source.aliases
+        self.tails.move(source.path, target.path)
+
+    def locate_trash(self, trash_id: int) -> ResolvedPath:
+        """Resolve an existing trash entry for `attach`."""
+        path = trash_path(trash_id)
+        return self._locate(path, _components(path), False, self.sharing.unshare)
+
+    # --- files
 
     def create_file(self, resolved: ResolvedPath, file: File, now_us: int) -> None:
         """Insert a new file at a vacant path and allocate its inode number, which is also its first version."""
         self.link(resolved, file, now_us)
-        file.inode = file.version = self.allocate_id()
+        file.version = file.inode
+
+    def changed(self, resolved: ResolvedPath) -> None:
+        """Finish a change to the node at a path: copy it to the file's other names, and add it to `changes`."""
+        node = resolved.node
+        assert node is not None, "the path does not exist"
+        if self.index is not None:
+            self.changes.append((0, "", node.inode))
+        if isinstance(node, File):
+            node.link_count = 1 + len(resolved.aliases)
+            for alias in resolved.aliases:
+                assert isinstance(alias.node, File), "an indexed path does not exist"
+                account(alias.chain, alias.node, -1)
+                self.sharing.assign(alias.node, node)
+                account(alias.chain, alias.node, 1)
 
     def set_content(self, resolved: ResolvedPath, content: File) -> File:
         """Replace a file's extents, attributes and times with those of `content`, keeping its inode.
@@ -271,9 +509,19 @@ class Namespace:
         account(resolved.chain, old, -1)
         file.extents, file.size = content.extents, content.size
         file.attributes, file.version = content.attributes, self.allocate_id()
-        file.mtime_us, file.ctime_us = content.mtime_us, content.ctime_us
+        file.mtime_us, file.mtime_rest_ns, file.ctime_us = content.mtime_us, content.mtime_rest_ns, content.ctime_us
         account(resolved.chain, file, 1)
+        self.changed(resolved)
         return old
+
+    def put(self, resolved: ResolvedPath, file: File, now_us: int) -> None:
+        """Create the file at a path, or replace its content and release the old content."""
+        if resolved.breaks_link:
+            self.discard(resolved, now_us)
+        if resolved.node is None:
+            self.create_file(resolved, file, now_us)
+        else:
+            self.sharing.release(self.set_content(resolved, file))
 
     def set_replication(self, resolved: ResolvedPath, replication: int) -> None:
         """Set the replication factor of all files at or below a path, and update the stored size totals."""
@@ -289,7 +537,7 @@ class Namespace:
             directory.stored_size += node.size * replication - before
 
     def copy(self, source: Node, now_us: int) -> Node:
-        """Return a detached copy of a subtree, with the same extents but new inodes and versions."""
+        """Return a detached copy of a subtree, with the same extents but new inodes. The caller must `link` it."""
         made = self._clone(source, now_us)
         todo = [(source, made)]
         while todo:
@@ -298,6 +546,8 @@ class Namespace:
                 for name, child in node.entries.items():
                     cloned_child = self._clone(child, now_us)
                     clone.entries.add(name, cloned_child)
+                    if self.index is not None:
+                        self.index.add(cloned_child.inode, clone.inode, name)
                     if isinstance(child, Directory):
                         todo.append((child, cloned_child))
         return made
@@ -342,7 +592,7 @@ def check_file(path: str, file: File, next_id: int, seen: Contents) -> None:
     If their versions are equal too, their content must be equal.
     """
     assert 0 < file.inode < next_id, f"{path}: inode {file.inode}, the counter is at {next_id}"
-    assert file.inode <= file.version < next_id, f"{path}: version {file.version} of inode {file.inode}, next {next_id}"
+    assert 0 < file.version < next_id, f"{path}: version {file.version} of inode {file.inode}, next {next_id}"
     assert file.replication >= 1, f"{path}: replication {file.replication}"
     assert (file.size == 0) == (file.extents == b""), f"{path}: size {file.size} with {len(file.extents)} B of extents"
     content = (file.size, file.extents)

@@ -30,6 +30,9 @@ _NUL = b"\0"
 _PAST = b"\0\xff"  # name + _PAST sorts after any block that starts with the name, because UTF-8 never contains 0xff
 
 
+NANOSECONDS = tuple(range(1000))  # shared int objects for `mtime_rest_ns`, which saves 32 bytes per file
+
+
 class EntryTable(Generic[NodeT]):
     """A sorted map from name to node. It always has a block, and a block is empty only if it is the only one.
 
@@ -204,6 +207,8 @@ class File(msgspec.Struct, gc=False):
     attributes: Attributes
     size: int
     extents: bytes  # see dfs.master.state.extents
+    mtime_rest_ns: int = 0
+    link_count: int = 1  # each name of a file has its own, identical record
 
     @property
     def mtime_ms(self) -> int:
@@ -229,6 +234,7 @@ class Directory:
     stored_size: int = 0  # size times replication, summed over files
     reach_depth: int = 0  # upper bound on the components of any relative path below (dfs.master.state.namespace)
     reach_size: int = 0  # upper bound on the bytes of such a path, including a slash before each component
+    mtime_rest_ns: int = 0
 
     @property
     def mtime_ms(self) -> int:
@@ -240,6 +246,7 @@ class Directory:
 
     def entries_changed(self, now_us: int) -> None:
         self.mtime_us = self.ctime_us = now_us
+        self.mtime_rest_ns = 0
 
     def extend_bounds(self, name: str, node: Node) -> bool:
         """Raise `reach_depth` and `reach_size` to cover the entry `name`; return whether either grew."""

@@ -2,29 +2,53 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from dfs.errors import HasSnapshots, InvalidArgument, LimitExceeded, NotADirectory
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_WRITERS
+from dfs.errors import (
+    HasSnapshots,
+    InvalidArgument,
+    LimitExceeded,
+    NotADirectory,
+    Overloaded,
+    QuotaExceeded,
+    Unsupported,
+)
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES, LEVEL_WRITERS
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId
 from dfs.master.state import extents
 from dfs.master.state.chunkmap import FREE_STEP_MAX, ChunkMap
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
+from dfs.master.state.expiry import expire_step
 from dfs.master.state.extents import EXTENTS_MAX
+from dfs.master.state.index_build import IndexBuild
 from dfs.master.state.inline import on_servers
+from dfs.master.state.inodes import DETACHED, RETIRED, InodeIndex
 from dfs.master.state.locks import LockTable
 from dfs.master.state.moves import MoveLog
-from dfs.master.state.namespace import Contents, Namespace, ResolvedPath, check_file, check_tree, shown
-from dfs.master.state.nodes import Directory, EntryTable, File, Node, time_us
-from dfs.master.state.quotas import Growth, QuotaTable
+from dfs.master.state.namespace import (
+    Contents,
+    Namespace,
+    ResolvedPath,
+    check_file,
+    check_tree,
+    detached_name,
+    is_detached,
+    trash_path,
+    unlinked_path,
+    walk,
+)
+from dfs.master.state.nodes import Directory, EntryTable, File, Node, node_below, stored_size_of, time_us
+from dfs.master.state.quotas import QuotaTable, growths
+from dfs.master.state.restore import Restore, RestoreStep
 from dfs.master.state.sessions import SessionTable, WriterTable
 from dfs.master.state.sharing import Sharing
 from dfs.master.state.snapshots import SnapshotTable
-from dfs.master.state.tails import TailTable
 from dfs.master.state.trash import ReleaseQueue, Trash
+from dfs.master.state.unlinked import UnlinkedList
 from dfs.master.state.views import RegisteredServer
-from dfs.paths import SNAPSHOTS_MARK, split_snapshot
+from dfs.paths import ROOT, SNAPSHOTS_MARK, join, shown, split, split_snapshot
 
 NODES_MAX = 20_000_000  # files and directories in the namespace and trash; about 8 GB of memory on each master
 SIZE_TOTAL_MAX = 1 << 59  # stored bytes plus trash bytes; keeps every sum within 64 bits
@@ -84,9 +108,12 @@ class StateParts:
         self.snapshots = SnapshotTable()
         self.servers = ServerRegistry()
         self.sessions = SessionTable()
-        self.tails = TailTable()
+        self.tails = self.namespace.tails
         self.quotas = QuotaTable(self.tails.reserved)
-        self.trash = Trash()
+        self.trash = self.namespace.trash
+        self.unlinked = self.namespace.unlinked
+        self.index_build: IndexBuild | None = None
+        self.restore: Restore | None = None  # at most one is in progress
         self.writers = WriterTable()
         self.locks = LockTable()
         self.moves = MoveLog()  # the only table that is not checkpointed
@@ -120,6 +147,27 @@ class StateParts:
     def raise_level(self, level: int) -> None:
         """Enable the behaviour of a feature level. A lower level than the current one is ignored."""
         self.level = self.sessions.level = max(self.level, level)
+        if self.level >= LEVEL_INODES and self.namespace.index is None:
+            self.namespace.index = InodeIndex()
+            self.index_build = IndexBuild(self.namespace)
+
+    @property
+    def is_indexed(self) -> bool:
+        """Whether the inode index is complete. Once true, this stays true."""
+        return self.level >= LEVEL_INODES and self.index_build is None
+
+    def require_index(self) -> None:
+        """Raise `Unsupported` before feature level 3, and `Overloaded` while the inode index is being built."""
+        if self.level < LEVEL_INODES:
+            raise Unsupported("inodes cannot be addressed yet; finish the upgrade with `dfs admin finish-upgrade`")
+        if self.index_build is not None:
+            raise Overloaded("the masters are building the inode index after an upgrade; try again in a moment")
+
+    @property
+    def node_count(self) -> int:
+        """The files and directories that count towards `NODES_MAX`."""
+        areas = self.namespace.root, self.trash.totals, self.unlinked.totals
+        return sum([totals.file_count + totals.directory_count for totals in areas])
 
     def find(self, path: str) -> Node:
         """Return the node at a live or snapshot path, for reading only; raise `NotFound` or another lookup error."""
@@ -134,18 +182,38 @@ class StateParts:
     def require_room(self, nodes: int, stored_size: int, resolved: ResolvedPath, *, is_inside: bool = False) -> None:
         """Raise `QuotaExceeded` or `LimitExceeded` unless this growth fits at a path (inside it, if `is_inside`)."""
         if self.quotas:
-            self.quotas.check((Growth(resolved, nodes, stored_size, is_inside),))
-        self.require_total(nodes, stored_size)
+            self.quotas.check(growths(resolved, nodes, stored_size, is_inside=is_inside))
+            self.require_former_room(resolved, stored_size)
+        self.require_total(nodes, stored_size * (1 + len(resolved.aliases)))
+
+    def require_former_room(self, resolved: ResolvedPath, stored_size: int) -> None:
+        """Raise `QuotaExceeded` if a deleted, open file would outgrow the space left where it was deleted from."""
+        if stored_size <= 0 or resolved.node is None or not is_detached(resolved.path):
+            return
+        try:
+            former = self.namespace.look(self.namespace.former_path(resolved.path), parents=True)
+        except NotADirectory:
+            return
+        left, where = self.quotas.room(former)
+        if where and stored_size_of(resolved.node) + stored_size > left:
+            raise QuotaExceeded(
+                f"the deleted file with inode {resolved.node.inode} would exceed the {left} bytes that are left in the "
+                f"quota of {shown(where)}",
+                directory=where,
+            )
 
     def require_total(self, nodes: int, stored_size: int) -> None:
         """Raise `LimitExceeded` if this growth would exceed the file system's global limits."""
         root = self.namespace.root
-        if nodes and root.file_count + root.directory_count + self.trash.node_count + nodes > NODES_MAX:
+        if nodes and self.node_count + nodes > NODES_MAX:
             raise LimitExceeded(
                 f"the file system would exceed its limit of {NODES_MAX} files and directories, including the trash; "
                 "delete some files and empty the trash"
             )
-        if stored_size > 0 and root.stored_size + self.trash.size + stored_size > SIZE_TOTAL_MAX:
+        if (
+            stored_size > 0
+            and root.stored_size + self.trash.size + self.unlinked.totals.size + stored_size > SIZE_TOTAL_MAX
+        ):
             raise LimitExceeded(
                 f"the file system would exceed its limit of {SIZE_TOTAL_MAX} bytes, including replicas and the trash; "
                 "delete some files and empty the trash"
@@ -166,27 +234,47 @@ class StateParts:
             )
 
     def step(self) -> None:
-        """Do one bounded step of the pending incremental copies and releases."""
+        """Do one bounded step of each kind of pending work."""
         if self.sharing.pending_copies:
             self.sharing.step()
+        if self.restore is not None:
+            self.continue_restore(self.restore)
+        if self.index_build is not None and self.index_build.step():
+            self.index_build = None
+        if self._can_expire:
+            expire_step(self.namespace, self.released)
         if self.released:
             self.released.step(self.chunks, self.clock_ms, self.sharing.leave)
 
+    def continue_restore(self, restore: Restore) -> None:
+        """Do one step of a restore. After the last step, drop the quotas of directories that no longer exist."""
+        is_done = RestoreStep(self.namespace, restore, self.find(restore.source), self.now_us).run()
+        self.restore = None if is_done else restore
+        if is_done:
+            self.drop_orphaned_quotas(restore.path)
+
+    def drop_orphaned_quotas(self, path: str) -> None:
+        for known in self.quotas.paths_below(path):
+            if not isinstance(node_below(self.namespace.root, split(known)), Directory):
+                self.quotas.drop(known)
+
+    @property
+    def _can_expire(self) -> bool:
+        return self.index_build is None and (bool(self.unlinked.expired) or self.unlinked.next_due() is not None)
+
     @property
     def has_steps(self) -> bool:
-        return bool(self.released) or self.sharing.is_pending
+        is_busy = self.restore is not None or self.index_build is not None
+        return is_busy or self._can_expire or bool(self.released) or self.sharing.is_pending
 
     def release(self, node: Node) -> None:
-        """Queue a detached subtree for release. Its chunks are dereferenced in steps, starting after this command."""
+        """Queue content for release. Its chunks are dereferenced in steps, starting after this command."""
         self.released.append(node)
 
-    def release_trash(self, trash_ids: list[int]) -> int:
-        """Release these trash entries; return their logical size in bytes."""
-        size = 0
-        for entry in self.trash.remove(trash_ids):
-            size += entry.node.size
-            self.release(entry.node)
-        return size
+    def unlinked_trees(self) -> Iterator[Node]:
+        """Yield the roots of the unlinked list, followed by those that have expired."""
+        yield from (entry.node for _, entry in self.unlinked.items())
+        yield from (tree.node for tree in self.unlinked.expired)
 
     def free_in_steps(self) -> Iterator[None]:
         """Free a replaced state in steps of about 1 ms. The state is unusable after the first step.
@@ -195,9 +283,12 @@ class StateParts:
         """
         yield from self.chunks.free_in_steps()
         stack = [self.namespace.root, *(entry.node for _, entry in self.trash.items()), *self.released]
+        stack.extend(self.unlinked_trees())
         stack.extend(snapshot_dir.content for _, snapshot_dir in self.snapshots.snapshot_dirs())
         stack.extend(pending.made for pending in self.sharing.pending_copies.values())
         self.namespace.root, self.trash, self.released = Directory(1, 0, 0), Trash(), ReleaseQueue()
+        self.namespace.trash, self.namespace.adopt, self.index_build = self.trash, None, None
+        self.namespace.unlinked = self.unlinked = UnlinkedList()
         self.snapshots = SnapshotTable()
         budget = FREE_STEP_MAX
         while stack:
@@ -219,18 +310,20 @@ def check_invariants(parts: StateParts) -> None:
     check_tree(parts.namespace.root, next_id, seen)
     for trash_id, entry in parts.trash.items():
         assert entry.deleted_ms <= parts.clock_ms, f"trash entry {trash_id} was deleted in the future"
-        if isinstance(entry.node, File):
-            check_file(f"trash {trash_id}", entry.node, next_id, seen)
+    for path, node in _detached_trees(parts):
+        if isinstance(node, File):
+            check_file(path, node, next_id, seen)
         else:
-            check_tree(entry.node, next_id, seen, f"trash {trash_id}")
+            check_tree(node, next_id, seen, path)
     for path, snapshot_dir in parts.snapshots.snapshot_dirs():
         assert isinstance(parts.namespace.find(path), Directory), f"{path} has snapshots but is a file"
         check_tree(snapshot_dir.content, next_id, seen, f"{path}/.snapshot")
     for path, quota in sorted(parts.quotas.items()):
-        assert isinstance(parts.namespace.find(path), Directory), f"{path} has a quota but is a file"
+        assert parts.restore or isinstance(parts.namespace.find(path), Directory), f"{path} has a quota but is a file"
         assert min(quota) >= 0, f"{path} has the quota {quota}"
         assert any(quota), f"{path} has an empty quota"
     parts.trash.check_invariants()
+    parts.unlinked.check_invariants()
     parts.snapshots.check_invariants()
     parts.sessions.check_invariants()
     parts.locks.check_invariants()
@@ -243,6 +336,46 @@ def check_invariants(parts: StateParts) -> None:
         assert isinstance(parts.namespace.look(tail.path).node, File), f"the tail of {tail.path} belongs to no file"
         assert tail.handle not in parts.chunks, f"the open tail of {tail.path} is also in the chunk map"
     _check_chunks(parts)
+    if parts.namespace.index is not None:
+        _check_index(parts, parts.namespace.index)
+
+
+def _detached_trees(parts: StateParts) -> Iterator[tuple[str, Node]]:
+    yield from ((trash_path(number), entry.node) for number, entry in parts.trash.items())
+    yield from ((unlinked_path(number), entry.node) for number, entry in parts.unlinked.items())
+
+
+def _check_index(parts: StateParts, index: InodeIndex) -> None:
+    """Assert that the index has one row per name, and that all names of an inode have the same record."""
+    rows = Counter(row for row in index.rows() if row.parent != RETIRED)
+    expected = Counter((node.inode, DETACHED, detached_name(path)) for path, node in _detached_trees(parts))
+    names: dict[int, list[tuple[str, Node]]] = {}
+    stack = [(ROOT, parts.namespace.root), *_detached_trees(parts)]
+    while stack:
+        path, node = stack.pop()
+        names.setdefault(node.inode, []).append((path, node))
+        for name, child in node.entries.items() if isinstance(node, Directory) else ():
+            expected[child.inode, node.inode, name] += 1
+            stack.append((join(path, name), child))
+    expiring = {
+        (child.inode, node.inode, name)
+        for tree in parts.unlinked.expired
+        for node in walk(tree.node)
+        if isinstance(node, Directory)
+        for name, child in node.entries.items()
+    }
+    assert max(rows.values(), default=1) == 1, "the inode index has a duplicate row"
+    assert not (surplus := rows.keys() - expected.keys() - expiring), f"the inode index has stale rows: {surplus}"
+    if not parts.is_indexed:
+        return
+    assert not (missing := expected.keys() - rows.keys()), f"the inode index lacks rows: {missing}"
+    for inode, found in names.items():
+        (path, node), paths = found[0], {path for path, _ in found}
+        assert set(parts.namespace.paths_of(inode)) == paths, f"inode {inode} does not resolve to {paths}"
+        assert all(other == node for _, other in found), f"the names of inode {inode} differ: {found}"
+        count = node.link_count if isinstance(node, File) else 1
+        assert count == len(found) or (expiring and count > len(found)), f"{path}: link count {count}, names {paths}"
+        assert len({parts.tails.at(name) for name in paths}) == 1, f"the tail of {path} lacks one of its names"
 
 
 def _check_chunks(parts: StateParts) -> None:
@@ -250,7 +383,9 @@ def _check_chunks(parts: StateParts) -> None:
     trashed = (entry.node for _, entry in parts.trash.items())
     snapshots = (root for _, _, _, root in parts.snapshots.roots())
     copies = (pending.made for pending in parts.sharing.pending_copies.values())
-    for file in _files_once([parts.namespace.root, *trashed, *snapshots, *copies, *parts.released]):
+    for file in _files_once(
+        [parts.namespace.root, *trashed, *parts.unlinked_trees(), *snapshots, *copies, *parts.released]
+    ):
         _check_content(parts, file)
         for handle in extents.handles(file.extents):
             levels = expected.setdefault(handle, {})

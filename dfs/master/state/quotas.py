@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from dfs.errors import QuotaExceeded
 from dfs.formatting import shell_quote
-from dfs.master.state.namespace import ResolvedPath, shown
+from dfs.master.state.namespace import ResolvedPath, is_detached
 from dfs.master.state.nodes import Directory
 from dfs.net.parts import QuotaStatus
-from dfs.paths import is_below, join
+from dfs.paths import is_below, join, shown
 
 QUOTAS_MAX = 10_000  # directories with a quota
 
@@ -37,6 +37,12 @@ class Growth(NamedTuple):
     names: int
     stored_size: int
     is_inside: bool = False
+
+
+def growths(resolved: ResolvedPath, names: int, stored_size: int, *, is_inside: bool = False) -> list[Growth]:
+    """Return the growth at a path, and at the other names of a file whose content changes. Quotas count every name."""
+    aliases = () if resolved.breaks_link else resolved.aliases
+    return [Growth(resolved, names, stored_size, is_inside), *(Growth(alias, 0, stored_size) for alias in aliases)]
 
 
 class QuotaTable(dict[str, Quota]):
@@ -104,6 +110,8 @@ class QuotaTable(dict[str, Quota]):
     def _limited(self, growth: Growth) -> Iterator[tuple[str, Directory]]:
         """Yield (path, directory) for each directory with a quota that a growth counts towards."""
         resolved, path = growth.resolved, "/"
+        if is_detached(resolved.path):
+            return
         names = resolved.path[1:].split("/")
         for index, directory in enumerate(resolved.chain):
             if path in self:

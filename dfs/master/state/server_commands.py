@@ -107,7 +107,7 @@ def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrash
         if entry is None or entry.deleted_ms + parts.trash_keep_ms > parts.clock_ms:
             break
         due.append(trash_id)
-    size = parts.release_trash(due)
+    size = parts.namespace.purge(due)
     oldest_ms = parts.trash.oldest_ms()
     return EmptyTrashReply(len(due), size, oldest_ms is not None and oldest_ms + parts.trash_keep_ms <= parts.clock_ms)
 

@@ -26,6 +26,7 @@ def share(directory: Directory) -> Directory:
 
 def _detached(like: Directory) -> Directory:
     clone = Directory(like.inode, like.mtime_us, like.ctime_us, like.attributes, like.entries)
+    clone.mtime_rest_ns = like.mtime_rest_ns
     take_totals(clone, like)
     return clone
 
@@ -66,7 +67,7 @@ class Sharing:
 
     def __init__(self, reference: Callable[[File], None], release: Callable[[Node], None]) -> None:
         self._reference = reference
-        self._release = release
+        self.release = release
         self.pending_copies: dict[int, IncrementalCopy] = {}  # by id() of the source table, oldest first
 
     @property
@@ -104,16 +105,20 @@ class Sharing:
         while stack:
             node = stack.pop()
             if isinstance(node, Directory):
-                if (table := node.entries).sharers > 1:
-                    node.entries = table.mapped(self.clone)
-                    self.leave(table)
+                self.unshare_now(node)
                 stack.extend(node.entries.nodes())
+
+    def unshare_now(self, directory: Directory) -> None:
+        """Unshare a directory of any size in one step, for work that cannot be retried."""
+        if (table := directory.entries).sharers > 1:
+            directory.entries = table.mapped(self.clone)
+            self.leave(table)
 
     def leave(self, table: EntryTable[Node]) -> None:
         """Drop one sharer of a table. If only one remains, discard any incremental copy, which is no longer needed."""
         table.sharers -= 1
         if table.sharers == 1 and (pending := self.pending_copies.pop(id(table), None)) is not None:
-            self._release(pending.made)
+            self.release(pending.made)
 
     def step(self) -> None:
         """Copy up to `STEP_MAX` entries for the oldest unfinished incremental copy."""
@@ -130,8 +135,17 @@ class Sharing:
 
     def clone(self, node: Node) -> Node:
         """Clone a node for use in another tree. A directory shares its table; a file adds references to its chunks."""
-        if isinstance(node, Directory):
-            return share(node)
-        made: File = node.__copy__()  # type: ignore[attr-defined]  # three times as fast as copy.copy
+        return share(node) if isinstance(node, Directory) else self.clone_file(node)
+
+    def clone_file(self, file: File) -> File:
+        made: File = file.__copy__()  # type: ignore[attr-defined]  # three times as fast as copy.copy
         self._reference(made)
         return made
+
+    def assign(self, record: File, source: File) -> None:
+        """Make the record of one name of a file equal to that of another, moving its chunk references."""
+        if record.extents != source.extents or record.replication != source.replication:
+            self._reference(source)
+            self.release(record.__copy__())  # type: ignore[attr-defined]
+        for name in File.__struct_fields__:
+            setattr(record, name, getattr(source, name))

@@ -2,24 +2,35 @@
 
 Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
 
-Snapshot commands are O(depth) for a directory of any size, because they share subtrees instead of copying them. The
-first later change to a live path copies the directories on that path.
+Creating and removing a snapshot is O(depth) for a directory of any size, because subtrees are shared, not copied. The
+first later change to a live path copies the directories on that path. For restore, see `dfs.master.state.restore`.
 """
 
 from __future__ import annotations
 
-from dfs.errors import AlreadyExists, HasSnapshots, InvalidArgument, InvalidName, LimitExceeded, NotADirectory
-from dfs.feature_level import LEVEL_NAMES
+from msgspec.structs import replace
+
+from dfs.errors import (
+    AlreadyExists,
+    HasSnapshots,
+    InvalidArgument,
+    InvalidName,
+    LimitExceeded,
+    NotADirectory,
+    Overloaded,
+)
+from dfs.feature_level import LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state import sharing
-from dfs.master.state.namespace import ResolvedPath, check_changeable, check_names, descend, shown
+from dfs.master.state.namespace import ResolvedPath, check_changeable, check_names, descend, status_of
 from dfs.master.state.nodes import Directory, File, Node, account, count_nodes, node_below, stored_size_of
 from dfs.master.state.parts import NODES_MAX, SIZE_TOTAL_MAX, StateParts
 from dfs.master.state.quotas import QUOTAS_MAX, Growth, Quota, status
+from dfs.master.state.restore import Restore, RestoreStep
 from dfs.master.state.sharing import exchange, share
 from dfs.master.state.snapshots import SNAPSHOTS_MAX
 from dfs.master.state.tree_commands import stat_reply
 from dfs.net import messages as m
-from dfs.paths import SNAPSHOTS, check_name, join, split
+from dfs.paths import SNAPSHOTS, check_name, join, shown, split
 
 
 def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotReply:
@@ -30,15 +41,20 @@ def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotR
 
 
 def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotReply:
-    _directory(parts, command.path)
+    directory = _directory(parts, command.path)
     parts.snapshots.get(command.path, command.name)
     reply = m.SnapshotReply(parts.snapshots.status(command.path, command.name))
     parts.release(parts.snapshots.remove(command.path, command.name, parts.clock_ms))
+    _report(parts, directory)
     return reply
 
 
 def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatReply:
     """Restore a directory, or a path inside it, from a snapshot. Quotas stay if their directory still exists."""
+    if parts.level >= LEVEL_INODES:
+        parts.require_index()
+    if parts.restore is not None:
+        raise Overloaded(f"{shown(parts.restore.path)} is being restored from a snapshot; try again in a moment")
     _directory(parts, command.path)
     directory = parts.namespace.locate(command.path).node  # may raise Overloaded, so it must precede any change
     assert isinstance(directory, Directory), "checked by _directory"
@@ -51,8 +67,13 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
         _check_new(parts, command.path, command.safety_name, directory)
         _check_small(directory, split(path)[len(split(command.path)) : -1] if command.inner else None, path)
     _check_restorable(parts, command, path, source)
+    if parts.level >= LEVEL_INODES:
+        parts.namespace.locate(path, parents=True)  # may raise, so it must precede any change
     if command.safety_name:
         _add(parts, command.path, command.safety_name, directory)
+    if parts.level >= LEVEL_INODES:
+        origin = join(join(command.path, SNAPSHOTS), command.name)
+        return _begin_restore(parts, Restore(path, join(origin, command.inner) if command.inner else origin), source)
     resolved = parts.namespace.locate(path, parents=True)
     if isinstance(source, Directory) and isinstance(resolved.node, Directory):
         _exchange(parts, resolved, resolved.node, source)
@@ -60,11 +81,19 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
         if resolved.node is not None:
             parts.release(parts.namespace.unlink(resolved, parts.now_us))
         parts.namespace.link(resolved, parts.sharing.clone(source), parts.now_us)
-    for known in parts.quotas.paths_below(path):
-        if not isinstance(node_below(parts.namespace.root, split(known)), Directory):
-            parts.quotas.drop(known)
+    parts.drop_orphaned_quotas(path)
     parts.moves.forget(parts.now_us, parts.namespace.next_id)
     return stat_reply(resolved)
+
+
+def _begin_restore(parts: StateParts, restore: Restore, source: Node) -> m.StatReply:
+    """Start a validated restore, and return the status that its root has once it is complete."""
+    resolved = parts.namespace.force(restore.path, parents=True)
+    RestoreStep(parts.namespace, restore, source, parts.now_us).begin(resolved)
+    parts.continue_restore(restore)
+    node = parts.namespace.find(restore.path)
+    status = status_of(restore.path, node if parts.restore is None else source)
+    return m.StatReply(replace(status, inode=node.inode))
 
 
 def _directory(parts: StateParts, path: str) -> Directory:
@@ -78,7 +107,7 @@ def _directory(parts: StateParts, path: str) -> Directory:
 
 def _check_new(parts: StateParts, path: str, name: str, directory: Directory) -> None:
     """Check that a snapshot with this name can be created."""
-    check_name(name)
+    check_name(name, has_escapes=parts.level >= LEVEL_INODES)
     if name == SNAPSHOTS:
         raise InvalidName(f"a snapshot cannot be named {name!r}")
     snapshot_dir = parts.snapshots.snapshot_dir(path)
@@ -96,6 +125,13 @@ def _add(parts: StateParts, path: str, name: str, directory: Directory) -> None:
     if parts.snapshots.snapshot_dir(path) is None:
         parts.snapshots.create_snapshot_dir(path, parts.namespace.allocate_id(), parts.clock_ms)
     parts.snapshots.add(path, name, share(directory), parts.clock_ms)
+    _report(parts, directory)
+
+
+def _report(parts: StateParts, directory: Directory) -> None:
+    """Tell the change feed that the snapshots of a directory have changed."""
+    if parts.level >= LEVEL_INODES:
+        parts.namespace.changes.append((directory.inode, SNAPSHOTS, 0))
 
 
 def _check_restorable(parts: StateParts, command: m.RestoreSnapshot, path: str, source: Node) -> None:

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from dfs.errors import NotFound
-from dfs.master.state.namespace import descend, shown
+from dfs.master.state.namespace import descend
 from dfs.master.state.nodes import Directory, Node, account
 from dfs.net.parts import SnapshotStatus
-from dfs.paths import is_below
+from dfs.paths import is_below, shown
 
 SNAPSHOTS_MAX = 10_000  # per cluster; in the worst case each one ends up holding a full copy of its tree's metadata
 

@@ -6,12 +6,13 @@ Each handler validates first and then modifies the state, so a handler that rais
 from __future__ import annotations
 
 from dfs.errors import ChunkExists, Conflict, InvalidArgument, IsADirectory, LimitExceeded
+from dfs.feature_level import LEVEL_INODES
 from dfs.ids import ID_SIZE, allocated_ms, id_text
 from dfs.master.state import extents
 from dfs.master.state.attributes import new_file
 from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders
-from dfs.master.state.namespace import shown
+from dfs.master.state.content_commands import extents_max
 from dfs.master.state.nodes import Directory, File
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tails import TailRecord
@@ -19,12 +20,18 @@ from dfs.master.state.tree_commands import require_content
 from dfs.master.state.views import Extent
 from dfs.net.messages import REPLICATION_MAX, Done
 from dfs.net.parts import NewAttributes
+from dfs.paths import shown
+
+TOUCH_LAG_MS = 15_000  # how far a writer's own mtime update may precede the leader's report of the last record
 
 
 def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     """Open a tail chunk. All limits and quotas are checked here, because the later `CommitTail` must not fail."""
     resolved = parts.namespace.locate(command.path)
     file = resolved.node
+    if parts.restore is not None:
+        for name in (resolved, *resolved.aliases):
+            parts.restore.check(name.path)
     if isinstance(file, Directory):
         raise IsADirectory(f"{shown(command.path)} is a directory; only files can be appended to")
     if file is not None:
@@ -36,9 +43,9 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     if parts.tails.at(path) is not None:
         raise Conflict(f"{shown(path)} already has an open tail chunk; append to that one")
     _check_handle(parts, command)
-    if file is not None and extents.count(file.extents) >= extents.EXTENTS_MAX:
+    if file is not None and extents.count(file.extents) >= extents_max(file):
         raise LimitExceeded(
-            f"{shown(path)} has reached the limit of {extents.EXTENTS_MAX} extents; merge them with `dfs compact`"
+            f"{shown(path)} has reached the limit of {extents_max(file)} extents; merge them with `dfs compact`"
         )
     replication = parts.replication if file is None else file.replication
     attributes = new_file(replication, NewAttributes(creator=command.creator))
@@ -46,7 +53,10 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     parts.require_room(int(file is None), reserved or replication, resolved)
     parts.require_total(0, command.size_max * replication)
     parts.tails.require_memory()
-    parts.tails.open(TailRecord(path, command.handle, command.servers, parts.clock_ms, reserved))
+    parts.tails.open(
+        TailRecord(path, command.handle, command.servers, parts.clock_ms, reserved),
+        (alias.path for alias in resolved.aliases),
+    )
     if file is None:
         made = File(0, 0, parts.now_us, parts.now_us, attributes, 0, extents.EMPTY)
         parts.namespace.create_file(resolved, made, parts.now_us)
@@ -71,10 +81,10 @@ def _check_handle(parts: StateParts, command: BeginTail) -> None:
 
 def commit_tail(parts: StateParts, command: CommitTail) -> Done:
     """Turn the open tail chunk into an extent. The first seal wins, whatever its length; later ones get `Conflict`."""
-    tail = parts.tails.at(command.path)
+    tail = parts.tails.of_handle(command.handle) if parts.level >= LEVEL_INODES else parts.tails.at(command.path)
     if tail is None or tail.handle != command.handle:
         raise Conflict(f"tail chunk {id_text(command.handle)[:64]} of {shown(command.path)} is not open")
-    resolved = parts.namespace.locate(command.path)
+    resolved = parts.namespace.locate(tail.path)
     file = resolved.node
     if not isinstance(file, File):
         raise Conflict(f"{shown(command.path)} is not a file")  # unreachable while the invariants hold
@@ -93,9 +103,23 @@ def commit_tail(parts: StateParts, command: CommitTail) -> Done:
         size = file.size + command.length
         # The new extent list takes over the old list's chunk references, so the old content is not released.
         content = File(0, 0, parts.now_us, parts.now_us, file.attributes, size, packed)
+        if parts.level >= LEVEL_INODES:
+            content.mtime_us, content.mtime_rest_ns = _time_of_last_record(parts, command, tail, file)
         parts.namespace.set_content(resolved, content)
         parts.tails.appended(file.inode, before, file.version)
     return Done()
+
+
+def _time_of_last_record(parts: StateParts, command: CommitTail, tail: TailRecord, file: File) -> tuple[int, int]:
+    """Return (`mtime_us`, `mtime_rest_ns`) after a seal, which is not a write and should not look like one.
+
+    A mount updates the mtime while it appends, and that time stays. Otherwise the leader's observation is used.
+    """
+    is_known = tail.begun_ms <= command.written_ms <= parts.clock_ms
+    written_us = max(command.written_ms * 1000, file.mtime_us + 1) if is_known else parts.now_us
+    if file.mtime_ms > max(tail.begun_ms, written_us // 1000 - TOUCH_LAG_MS) and file.mtime_us <= parts.now_us:
+        return file.mtime_us, file.mtime_rest_ns
+    return min(written_us, parts.now_us), 0
 
 
 def _check_sealed(parts: StateParts, command: CommitTail, tail: TailRecord) -> None:

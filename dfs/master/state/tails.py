@@ -4,6 +4,7 @@ A *tail* is the open chunk at the end of a file that receives appended records. 
 last sequence number of each appender, and the older versions of each file that are prefixes of its current content.
 
 Tails are keyed by path. A command that moves or replaces a path is refused until all tails at or below it are sealed.
+The tail of a file with hard links is registered under all of its names.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ import msgspec
 
 from dfs.errors import LimitExceeded, TailOpen
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.state.namespace import shown
 from dfs.master.state.nodes import File
 from dfs.net import messages as m
 from dfs.net.parts import TIME_NOW, AppenderState
+from dfs.paths import is_below, shown
 
 OPEN_TAILS_MAX = 10_000  # files being appended to concurrently
 VERSIONS_MAX = 64  # prefix versions kept per file; a reader of one of them can continue during appends
@@ -30,6 +31,7 @@ IDLE_HISTORIES_MAX = 10_000  # files without appenders whose prefix versions are
 # These commands do not read, move or replace an existing file's content, or change what a tail reserves.
 _NO_SEAL_NEEDED = (
     m.CreateFile,
+    m.CreateTemporary,
     m.EmptyTrash,
     m.MakeDirectory,
     m.RemoveDirectory,
@@ -74,6 +76,8 @@ class TailTable:
 
     def __init__(self) -> None:
         self._open: dict[str, TailRecord] = {}
+        self._names: dict[str, str] = {}  # each name of a file with an open tail -> the path in its `TailRecord`
+        self._aliases: dict[str, tuple[str, ...]] = {}  # the path in a `TailRecord` -> the file's other names
         self._handles: dict[ChunkHandle, str] = {}
         self._above: Counter[str] = Counter()  # path -> number of open tails at or below it
         self._reserved: Counter[str] = Counter()  # path -> stored bytes reserved for these tails
@@ -87,7 +91,8 @@ class TailTable:
         return len(self._open)
 
     def at(self, path: str) -> TailRecord | None:
-        return self._open.get(path)
+        known = self._names.get(path)
+        return None if known is None else self._open[known]
 
     def of_handle(self, handle: ChunkHandle) -> TailRecord | None:
         path = self._handles.get(handle)
@@ -98,10 +103,13 @@ class TailTable:
 
     def below(self, path: str) -> list[TailRecord]:
         """Return the open tails at or below `path`."""
+        return list({tail.handle: tail for _, tail in self.names_below(path)}.values())
+
+    def names_below(self, path: str) -> list[tuple[str, TailRecord]]:
+        """Return (path, tail) for each name at or below `path` of a file with an open tail."""
         if not self._above[path]:
             return []
-        prefix = path.rstrip("/") + "/"
-        return [tail for known, tail in self._open.items() if known == path or known.startswith(prefix)]
+        return [(name, self._open[known]) for name, known in self._names.items() if is_below(name, path)]
 
     def check_sealed(self, command: m.Mutation) -> None:
         """Raise `TailOpen` if the command must wait until a tail at or below one of its paths is sealed."""
@@ -115,24 +123,40 @@ class TailTable:
             if waiting.get(path):  # same test as in `below`; the handler refuses a path that is not normalized
                 raise TailOpen(f"records are being appended at or below {shown(path)}; the tail must be sealed first")
 
-    def open(self, tail: TailRecord) -> None:
-        """Add an open tail; raise `LimitExceeded` if there are too many."""
+    def open(self, tail: TailRecord, aliases: Iterable[str] = ()) -> None:
+        """Add an open tail of a file whose other names are `aliases`; raise `LimitExceeded` if there are too many."""
         if len(self._open) >= OPEN_TAILS_MAX:
             raise LimitExceeded(f"the limit of {OPEN_TAILS_MAX} files open for append is reached; close some appenders")
         self._open[tail.path] = tail
         self._handles[tail.handle] = tail.path
-        for known in _with_ancestors(tail.path):
-            self._above[known] += 1
-            self._reserved[known] += tail.reserved
+        self._aliases[tail.path] = tuple(aliases)
+        for name in (tail.path, *self._aliases[tail.path]):
+            self._names[name] = tail.path
+            for known in _with_ancestors(name):
+                self._above[known] += 1
+                self._reserved[known] += tail.reserved
 
-    def close(self, path: str) -> None:
-        tail = self._open.pop(path)
+    def close(self, path: str) -> tuple[str, ...]:
+        """Remove the tail whose record has this path; return the other names of its file."""
+        tail, aliases = self._open.pop(path), self._aliases.pop(path)
         del self._handles[tail.handle]
-        for known in _with_ancestors(path):
-            self._above[known] -= 1
-            self._reserved[known] -= tail.reserved
-            if not self._above[known]:
-                del self._above[known], self._reserved[known]
+        for name in (path, *aliases):
+            del self._names[name]
+            for known in _with_ancestors(name):
+                self._above[known] -= 1
+                self._reserved[known] -= tail.reserved
+                if not self._above[known]:
+                    del self._above[known], self._reserved[known]
+        return aliases
+
+    def move(self, source: str, target: str) -> None:
+        """Follow a subtree that moves without a seal: out of the trash, or within the unlinked list."""
+
+        def moved(path: str) -> str:
+            return target + path[len(source) :] if is_below(path, source) else path
+
+        for tail in self.below(source):
+            self.open(tail._replace(path=moved(tail.path)), map(moved, self.close(tail.path)))
 
     def reserved(self, path: str) -> int:
         """Return the stored bytes reserved for the open tails at or below `path`."""
@@ -244,9 +268,11 @@ class TailTable:
             assert tail.path == path, f"tail {path} is stored under the wrong path"
             assert tail.servers, f"tail {path} is on no server"
             assert self._handles.get(tail.handle) == path, f"tail {path} is not found by its handle"
-            counted.update(_with_ancestors(path))
-            for known in _with_ancestors(path):
-                reserved[known] += tail.reserved
+            for name in (path, *self._aliases[path]):
+                assert self._names[name] == path, f"tail {path} is not found by its name {name}"
+                counted.update(_with_ancestors(name))
+                for known in _with_ancestors(name):
+                    reserved[known] += tail.reserved
         assert counted == self._above, f"directories above tails are {self._above}, should be {counted}"
         assert reserved == self._reserved, f"{self._reserved} is reserved for tails, should be {reserved}"
         assert len(self._handles) == len(self._open), "the handle index contains closed tails"

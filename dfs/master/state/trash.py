@@ -9,7 +9,8 @@ from dataclasses import dataclass
 
 from dfs.master.state import extents
 from dfs.master.state.chunkmap import ChunkMap
-from dfs.master.state.nodes import EntryTable, File, Node, count_nodes
+from dfs.master.state.inodes import DETACHED
+from dfs.master.state.nodes import Directory, EntryTable, File, Node, account, count_nodes
 from dfs.net.parts import Kind, TrashEntry
 
 RELEASE_STEP_MAX = 2_000  # extents and nodes released after each command: a few milliseconds
@@ -29,14 +30,26 @@ class Trash:
 
     def __init__(self) -> None:
         self.next_id = 1
-        self.size = 0  # logical bytes
-        self.node_count = 0  # files and directories
+        self.totals = Directory(DETACHED, 0, 0)  # the sum of all entries; has no entries itself
         self._ids: list[int] = []
         self._entries: dict[int, Trashed] = {}
         self._by_path: dict[str, list[int]] = {}  # original path -> ascending IDs
 
     def __len__(self) -> int:
         return len(self._ids)
+
+    @property
+    def size(self) -> int:
+        """Logical bytes."""
+        return self.totals.size
+
+    @property
+    def node_count(self) -> int:
+        return self.totals.file_count + self.totals.directory_count
+
+    def next_after(self, trash_id: int) -> int | None:
+        position = bisect_right(self._ids, trash_id)
+        return self._ids[position] if position < len(self._ids) else None
 
     def get(self, trash_id: int) -> Trashed | None:
         return self._entries.get(trash_id)
@@ -78,8 +91,7 @@ class Trash:
         self._ids.append(trash_id)
         self._entries[trash_id] = entry
         self._by_path.setdefault(entry.path, []).append(trash_id)
-        self.size += entry.node.size
-        self.node_count += count_nodes(entry.node)
+        account((self.totals,), entry.node, 1)
 
     def remove(self, trash_ids: Sequence[int]) -> list[Trashed]:
         """Remove and return entries. `trash_ids` must be a contiguous, ascending run of the existing entries.
@@ -93,8 +105,8 @@ class Trash:
             _delete_run(self._by_path[path], trash_ids[0], count)
             if not self._by_path[path]:
                 del self._by_path[path]
-        self.size -= sum([entry.node.size for entry in entries])
-        self.node_count -= sum([count_nodes(entry.node) for entry in entries])
+        for entry in entries:
+            account((self.totals,), entry.node, -1)
         return entries
 
     def check_invariants(self) -> None:

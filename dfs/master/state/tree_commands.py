@@ -6,18 +6,17 @@ Each handler validates first and then modifies the state, so a handler that rais
 from __future__ import annotations
 
 from dfs import errors
-from dfs.feature_level import LEVEL_EMPTY_TARGETS, LEVEL_NAMES
+from dfs.feature_level import LEVEL_EMPTY_TARGETS, LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state import extents
 from dfs.master.state.attributes import DIRECTORY_MODE, changed, creator_of, make_attributes, new_file
-from dfs.master.state.namespace import ResolvedPath, check_names, files_below, shown, status_of
-from dfs.master.state.nodes import Directory, File, Node, count_nodes, stored_size_of, time_us
+from dfs.master.state.namespace import ResolvedPath, check_names, files_below, is_detached, status_of
+from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
 from dfs.master.state.quotas import Growth
 from dfs.master.state.symlinks import follow
-from dfs.master.state.trash import Trashed
 from dfs.net import messages as m
 from dfs.net.parts import TIME_NOW, Kind, NewAttributes
-from dfs.paths import ROOT, SNAPSHOTS, join
+from dfs.paths import ROOT, SNAPSHOTS, join, shown
 
 EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
 
@@ -31,9 +30,8 @@ def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
     mtime_us = modification_us(parts, 0, command.attributes)
     attributes = changed(make_attributes(DIRECTORY_MODE, *creator_of(command.attributes), 0), command.attributes)
     parts.require_room(len(resolved.missing) + 1, 0, resolved)
-    node = Directory(0, mtime_us, parts.changed_us(mtime_us), attributes)
+    node = Directory(0, mtime_us, parts.changed_us(mtime_us), attributes, mtime_rest_ns=rest_ns(command.attributes))
     parts.namespace.link(resolved, node, parts.now_us)
-    node.inode = parts.namespace.allocate_id()
     return stat_reply(resolved)
 
 
@@ -46,13 +44,16 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
     if len(node.entries):
         raise errors.DirectoryNotEmpty(f"{shown(command.path)} is not empty; rm -r removes it with its contents")
     parts.require_no_snapshots(command.path, "removed")
-    parts.release(parts.namespace.unlink(resolved, parts.now_us))  # even an empty directory may share its table
+    parts.namespace.discard(resolved, parts.now_us)
     parts.forget_directory(command.path, node)
     return m.Done()
 
 
 def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
-    """Move a subtree to the trash in O(depth), or release it if the trash is skipped or disabled."""
+    """Move a subtree to the trash in O(depth), or discard it if the trash is skipped or disabled.
+
+    Only the last live name of a file with hard links goes to the trash.
+    """
     resolved, node = existing(parts, command.path)
     require_expected(command.path, node, command.inode, command.version)
     if resolved.is_root:
@@ -61,14 +62,12 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
         raise errors.IsADirectory(f"{shown(command.path)} is a directory; rm -r removes it with its contents")
     kind, file_count = (Kind.FILE, 1) if isinstance(node, File) else (Kind.DIRECTORY, node.file_count)
     parts.require_no_snapshots(command.path, "removed")
-    parts.namespace.unlink(resolved, parts.now_us)
-    parts.moves.record(node, command.path, "", parts.now_us)
+    _record_move(parts, node, command.path, "")
     parts.forget_directory(command.path, node)
-    if command.skip_trash or not parts.trash_keep_ms:
-        reply = m.DeleteReply(kind, file_count, node.size, 0, 0)
-        parts.release(node)
-        return reply
-    trash_id = parts.trash.add(Trashed(command.path, node, parts.clock_ms))
+    if command.skip_trash or not parts.trash_keep_ms or any(not is_detached(one.path) for one in resolved.aliases):
+        parts.namespace.discard(resolved, parts.now_us)
+        return m.DeleteReply(kind, file_count, node.size, 0, 0)
+    trash_id = parts.namespace.move_to_trash(resolved, parts.now_us, parts.clock_ms)
     return m.DeleteReply(kind, file_count, node.size, parts.clock_ms + parts.trash_keep_ms, trash_id)
 
 
@@ -90,11 +89,10 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
     if is_onto_empty:
         parts.require_no_snapshots(command.target, "replaced")
     else:
-        _check_replaceable(target, node, command.overwrite or command.target_version > 0)
-    if parts.level >= LEVEL_NAMES and isinstance(node, Directory):
-        check_names(command.target, node)
-        for path, content in parts.snapshots.below(command.source):
-            check_names(join(command.target + path, SNAPSHOTS), content)
+        check_replaceable(target, node, command.overwrite or command.target_version > 0)
+    if is_same_file(parts, node, target.node):
+        return stat_reply(target)  # POSIX: renaming a hard link onto another one does nothing
+    check_movable(parts, command.source, command.target, node)
     if parts.quotas:
         growth = [Growth(target, count_nodes(node), stored_size_of(node))]
         growth.append(Growth(resolved, -growth[0].names, -growth[0].stored_size))
@@ -102,17 +100,36 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
             growth.append(Growth(target, -1, -stored_size_of(target.node)))
         parts.quotas.check(growth)
     if target.node is not None:
-        parts.moves.record(target.node, command.target, "", parts.now_us)
+        _record_move(parts, target.node, command.target, "")
         parts.forget_directory(command.target, target.node)
-        parts.release(parts.namespace.unlink(target, parts.now_us))
+        parts.namespace.discard(target, parts.now_us)
     parts.namespace.unlink(resolved, parts.now_us)
     parts.namespace.link(target, node, parts.now_us)
-    parts.moves.record(node, command.source, command.target, parts.now_us)
-    node.ctime_us = parts.changed_us(node.mtime_us)
+    _record_move(parts, node, command.source, command.target)
+    node.ctime_us, target.aliases = parts.changed_us(node.mtime_us), resolved.aliases
+    parts.namespace.changed(target)
     if isinstance(node, Directory):
         parts.snapshots.rename(command.source, command.target)
         parts.quotas.rename(command.source, command.target)
     return stat_reply(target)
+
+
+def _record_move(parts: StateParts, node: Node, source: str, target: str) -> None:
+    if not parts.is_indexed:
+        parts.moves.record(node, source, target, parts.now_us)
+
+
+def is_same_file(parts: StateParts, node: Node, other: Node | None) -> bool:
+    """Whether two located nodes are names of one file. Before feature level 3, different files can share an inode."""
+    return other is not None and other.inode == node.inode and parts.level >= LEVEL_INODES
+
+
+def check_movable(parts: StateParts, source: str, target: str, node: Node) -> None:
+    """Raise `InvalidName` if moving a directory would make a path in it, or in its snapshots, too long."""
+    if parts.level >= LEVEL_NAMES and isinstance(node, Directory):
+        check_names(target, node)
+        for path, content in parts.snapshots.below(source):
+            check_names(join(target + path, SNAPSHOTS), content)
 
 
 def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
@@ -126,7 +143,8 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
     elif command.source == ROOT or f"{command.target}/".startswith(command.source + "/"):
         raise errors.InvalidArgument(f"{shown(command.source)} cannot be copied into itself ({shown(command.target)})")
     target = parts.namespace.locate(command.target)
-    _check_replaceable(target, node, command.overwrite)
+    check_replaceable(target, node, command.overwrite)
+    target.breaks_link = bool(target.aliases)
     check_subtree(node, command.source)
     if parts.level >= LEVEL_NAMES:
         check_names(command.target, node)
@@ -136,7 +154,7 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
         parts.chunks.reference_file(file.extents, file.replication)
     if isinstance(node, File) and target.node is not None:
         content = File(0, 0, parts.now_us, parts.now_us, node.attributes, node.size, node.extents)
-        parts.release(parts.namespace.set_content(target, content))
+        parts.namespace.put(target, content, parts.now_us)
     else:
         parts.namespace.link(target, parts.namespace.copy(node, parts.now_us), parts.now_us)
     return stat_reply(target)
@@ -147,6 +165,8 @@ def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
     resolved = parts.namespace.locate(command.path)
     if resolved.node is not None:
         resolved.node.mtime_us, resolved.node.ctime_us = mtime_us, parts.changed_us(mtime_us)
+        resolved.node.mtime_rest_ns = 0
+        parts.namespace.changed(resolved)
     elif command.no_create:
         raise errors.NotFound(f"{shown(command.path)} does not exist")
     else:
@@ -174,12 +194,15 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     if resolved.node is not None:
         raise errors.AlreadyExists(f"{shown(resolved.path)} exists again; rename it, then undelete")
     node = entry.node
+    if parts.level >= LEVEL_INODES:
+        check_names(resolved.path, node)
+    if parts.restore is not None:
+        parts.restore.check(resolved.path)
     missing = len(resolved.missing)
     parts.quotas.check((Growth(resolved, missing + count_nodes(node), stored_size_of(node)),))
     parts.require_total(missing, stored_size_of(node))  # nodes in the trash already count towards the limit
-    parts.trash.remove([trash_id])
-    parts.namespace.link(resolved, node, parts.now_us)
-    parts.moves.record(node, entry.path, resolved.path, parts.now_us)
+    parts.namespace.attach(parts.namespace.locate_trash(trash_id), resolved, parts.now_us)
+    _record_move(parts, node, entry.path, resolved.path)
     return stat_reply(resolved)
 
 
@@ -188,7 +211,7 @@ def empty_trash(parts: StateParts, command: m.EmptyTrash) -> m.EmptyTrashReply:
     if command.trash_id and parts.trash.get(command.trash_id) is None:
         raise errors.NotFound(f"entry {command.trash_id} is not in the trash")
     ids = [command.trash_id] if command.trash_id else parts.trash.oldest_ids(EMPTY_TRASH_MAX)
-    size = parts.release_trash(ids)
+    size = parts.namespace.purge(ids)
     return m.EmptyTrashReply(len(ids), size, not command.trash_id and len(parts.trash) > 0)
 
 
@@ -200,7 +223,14 @@ def modification_us(parts: StateParts, mtime_ms: int, new: NewAttributes | None 
         return time_us(mtime_ms) if mtime_ms else parts.now_us
     if not TIME_NOW <= new.mtime_us <= TIME_MAX_MS * 1000:
         raise errors.InvalidArgument(f"modification time {new.mtime_us} us is not between 1970 and the year 9999")
+    if not 0 <= new.mtime_rest_ns < 1000:
+        raise errors.InvalidArgument(f"the nanosecond part of a time must be below 1000, got {new.mtime_rest_ns}")
     return parts.now_us if new.mtime_us == TIME_NOW else new.mtime_us
+
+
+def rest_ns(new: NewAttributes | None) -> int:
+    """Return the nanoseconds to add to the result of `modification_us`."""
+    return 0 if new is None or new.mtime_us in (None, TIME_NOW) else NANOSECONDS[new.mtime_rest_ns]
 
 
 def require_expected(path: str, node: Node, inode: int, version: int) -> None:
@@ -238,7 +268,7 @@ def _are_directories(node: Node, target: Node | None) -> bool:
     return isinstance(node, Directory) and isinstance(target, Directory) and not len(target.entries)
 
 
-def _check_replaceable(target: ResolvedPath, node: Node, overwrite: bool) -> None:
+def check_replaceable(target: ResolvedPath, node: Node, overwrite: bool) -> None:
     """Raise `AlreadyExists` unless the target is vacant, or both nodes are files and `overwrite` is set."""
     if target.node is None:
         return

@@ -33,3 +33,7 @@ class FollowChangesReply(Message, frozen=True, array_like=True):
     last: int
     paths: tuple[str, ...]
     is_gap: bool
+    # From feature level 3 on, the same changes as (directory inode, name, inode). With a directory, that entry was
+    # added or removed. With directory 0 and no name, the content or the attributes of the inode changed. The name
+    # `.snapshot` with inode 0 means that a snapshot of the directory was created or removed.
+    inodes: tuple[tuple[int, str, int], ...] = ()

@@ -309,6 +309,7 @@ class AppendExtents(Mutation, frozen=True, array_like=True):
     create: bool = False
     attributes: p.NewAttributes | None = None  # of a file that is made
     inode: int = 0  # only if the path is still that file (`Conflict`, or `NotFound`)
+    mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
 
 
 @message(0x0208)
@@ -383,6 +384,41 @@ class CreateFile(Mutation, frozen=True, array_like=True):
     is_exclusive: bool = False
     parents: bool = False  # make missing ancestor directories
     link: bytes = b""  # what a symbolic link names
+
+
+# --- hard links and files without a name (feature level 3)
+
+LINKS_MAX: Final = 1000  # names of one file
+
+
+@message(0x0219)
+class Link(Mutation, frozen=True, array_like=True):
+    """link(2): make `target` another name of the file `source`. Reply: StatReply of `target`.
+
+    With `overwrite`, a file at `target` is replaced atomically."""
+
+    source: str
+    target: str
+    overwrite: bool = False
+    is_itself: bool = True  # link to a symbolic link at `source`, not to its target
+
+
+@message(0x021A)
+class Exchange(Mutation, frozen=True, array_like=True):
+    """Swap two existing files or directories atomically. Reply: StatReply of the entry that is now at `target`."""
+
+    source: str
+    target: str
+
+
+@message(0x021B)
+class CreateTemporary(Mutation, frozen=True, array_like=True):
+    """Create an empty file without a name, under the quotas of the directory `path`. Reply: StatReply.
+
+    The file is addressed by inode. It exists while `KeepOpen` reports it, or until `Link` gives it a name."""
+
+    path: str
+    attributes: p.NewAttributes | None = None
 
 
 # --- many small files at once, in shared chunks
@@ -505,6 +541,7 @@ class Truncate(Mutation, frozen=True, array_like=True):
     path: str
     size: int
     version: int = 0  # another one than 0 must be the file's (`Conflict` otherwise)
+    mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
 
 
 @message(0x020F)
@@ -532,6 +569,7 @@ class WriteRange(Mutation, frozen=True, array_like=True):
     extents: tuple[p.NewExtent, ...]
     version: int = 0
     is_same_content: bool = False
+    mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
 
 
 # --- snapshots

@@ -93,3 +93,18 @@ class FindFilesReply(Message, frozen=True, array_like=True):
 
     paths: tuple[str | None, ...]
     as_of_us: int = 0
+
+
+OPEN_INODES_MAX = 1000  # in one KeepOpen
+KEEP_OPEN_EVERY_MS = 10_000
+
+
+@message(0x0199)
+class KeepOpen(Message, frozen=True, array_like=True):
+    """Report the inodes that a mount has open, so that they outlive their names. Reply: Done.
+
+    A mount sends this before it opens its first file, and then every `KEEP_OPEN_EVERY_MS`, even with no file open. A
+    file without a name is released `HOLDER_SILENCE_MS` after the last report of it. `Unsupported` means that the
+    cluster does not accept inode paths yet (`dfs.paths.at_inode`); after one success it always does."""
+
+    inodes: tuple[int, ...] = ()

@@ -1,0 +1,115 @@
+"""The inode index: for each inode, the directory entries that refer to it.
+
+The index covers the live tree, the trash and the unlinked list, but not snapshots. It holds only numbers and names, so
+copy-on-write never touches it, and a rename changes one row whatever the size of the subtree.
+
+Rows are packed into blocks of bytes, each for a range of inode numbers. A row costs its name plus about 15 bytes; a
+dict would need 170. Rows within a block are unordered and are found by a substring search.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+ROOT_INODE: Final = 1
+DETACHED: Final = -1  # the parent of a trash entry or an unlinked tree
+RETIRED: Final = (
+    -2
+)  # the parent in the row of a number that two files shared at feature level 2; it resolves to nothing
+BLOCK_SIZE_MAX: Final = 2048  # bytes; a larger block is split. A search or an update of a full block takes about 1 us
+
+
+class Row(NamedTuple):
+    """One name of an inode."""
+
+    inode: int
+    parent: int
+    name: str
+
+
+def pack(rows: Iterable[tuple[int, int, str]]) -> bytes:
+    """Return the block that holds `rows`. A NUL precedes and follows each row; names contain neither NUL nor `/`."""
+    return b"".join([b"\0%x/%x/%s" % (inode, parent, name.encode()) for inode, parent, name in rows]) + b"\0"
+
+
+def unpack(block: bytes) -> Iterator[Row]:
+    for packed in block.split(b"\0")[1:-1]:
+        inode, parent, name = packed.split(b"/")
+        yield Row(int(inode, 16), int(parent, 16), name.decode())
+
+
+class InodeIndex:
+    """A multimap from inode to (parent inode, name). The same operations yield the same blocks on every master."""
+
+    def __init__(self) -> None:
+        self._firsts = [0]  # the lowest inode number that belongs in each block
+        self._blocks = [b"\0"]
+
+    def add(self, inode: int, parent: int, name: str) -> None:
+        number = bisect_right(self._firsts, inode) - 1
+        block = self._blocks[number] = self._blocks[number] + b"%x/%x/%s\0" % (inode, parent, name.encode())
+        if len(block) > BLOCK_SIZE_MAX:
+            self._split(number, inode)
+
+    def _split(self, number: int, added: int) -> None:
+        """Split a block between two inodes. Inodes that arrive in ascending order leave full blocks behind."""
+        rows = [(int(row[: row.index(b"/")], 16), row) for row in self._blocks[number].split(b"\0")[1:-1]]
+        inodes = sorted({inode for inode, _ in rows})
+        if len(inodes) == 1:
+            return
+        first = added if added == inodes[-1] and number == len(self._blocks) - 1 else inodes[len(inodes) // 2]
+        self._firsts.insert(number + 1, first)
+        self._blocks[number : number + 1] = [
+            b"\0".join([b"", *[row for inode, row in rows if inode < first], b""]),
+            b"\0".join([b"", *[row for inode, row in rows if inode >= first], b""]),
+        ]
+
+    def remove(self, inode: int, parent: int, name: str) -> None:
+        """Remove a row that exists. A block that has become small is merged into its predecessor."""
+        number = bisect_right(self._firsts, inode) - 1
+        head, found, tail = self._blocks[number].partition(b"\0%x/%x/%s\0" % (inode, parent, name.encode()))
+        assert found, f"the index has no row for inode {inode} as {name!r} in {parent}"
+        block = self._blocks[number] = head + b"\0" + tail
+        if number and (len(block) == 1 or len(block) + len(self._blocks[number - 1]) <= BLOCK_SIZE_MAX // 2):
+            self._blocks[number - 1] += block[1:]
+            del self._firsts[number], self._blocks[number]
+
+    def has(self, inode: int, parent: int, name: str) -> bool:
+        return b"\0%x/%x/%s\0" % (inode, parent, name.encode()) in self._blocks[bisect_right(self._firsts, inode) - 1]
+
+    def entries(self, inode: int) -> list[tuple[int, str]]:
+        """Return (parent inode, name) for each name of an inode, oldest first."""
+        block, key = self._blocks[bisect_right(self._firsts, inode) - 1], b"\0%x/" % inode
+        found = []
+        start = block.find(key)
+        while start >= 0:
+            stop = block.index(b"\0", start + 1)
+            parent, _, name = block[start + len(key) : stop].partition(b"/")
+            found.append((int(parent, 16), name.decode()))
+            start = block.find(key, stop)
+        return found
+
+    # --- dump and load
+
+    def blocks(self) -> Iterator[tuple[int, bytes]]:
+        """Yield (first inode, block), the arguments of `restore`."""
+        return zip(self._firsts, self._blocks, strict=True)
+
+    def restore(self, first: int, block: bytes) -> None:
+        """Append a block from a checkpoint; raise `ValueError` if it is out of order."""
+        if first == 0 and self._blocks == [b"\0"]:
+            self._blocks[0] = block
+            return
+        if first <= self._firsts[-1]:
+            raise ValueError("the blocks of the inode index are out of order")
+        self._firsts.append(first)
+        self._blocks.append(block)
+
+    def rows(self) -> Iterator[Row]:
+        """Yield all rows, and assert that each is in the right block."""
+        for first, limit, block in zip(self._firsts, [*self._firsts[1:], None], self._blocks, strict=True):
+            for row in unpack(block):
+                assert first <= row.inode and (limit is None or row.inode < limit), f"{row} is in the wrong block"  # noqa: PT018
+                yield row
