@@ -21,7 +21,7 @@ elections, conflicts and checkpoints are left to the library.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar, NoReturn, Protocol
@@ -64,7 +64,7 @@ _PRIVATE = """
     raftCurrentTerm votedForNodeId raftElectionDeadline raftState raftLeader raftCommitIndex raftLastApplied
     raftNextIndex raftMatchIndex lastResponseTime serializer needLoadDumpFile deleteEntriesTo doApplyCommand
     sendAppendEntries onMessageReceived onNodeConnected onNodeDisconnected generateRaftTimeout
-    getCurrentLogIndex getEntries applyLogEntries connectedNodes commandsWaitingCommit"""
+    getCurrentLogIndex getEntries connectedNodes newAppendEntriesTime"""
 _PRIVATE_NAMES = frozenset(f"_SyncObj__{name}" for name in _PRIVATE.split())
 
 
@@ -137,6 +137,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     _is_live = False  # the library's constructor must not write its defaults into the journal
     _SyncObj__raftCommitIndex: int
     _SyncObj__raftLastApplied: int
+    _SyncObj__newAppendEntriesTime: float
 
     def __init__(
         self,
@@ -174,7 +175,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._outbox, self._role_changed, self._report_failure = outbox, on_role, on_failure
         self._paused: set[str] = set()  # slow followers: the library sees them as disconnected
         self._is_stopped = False
-        self._proposed: list[tuple[list[bytes], Callable[[list[Any] | None, int], None]]] = []  # not yet in the log
+        self._has_new_acks = False  # an acknowledgement arrived since the last tick, so the commit index may advance
         self._installation: Installation | None = None  # a received checkpoint that is being loaded
         self._leftover: Loading | None = None  # one that was installed: the state before is being cleared away
         self._nodes: dict[str, Any] = {peer: Node(peer) for peer in peers}
@@ -255,6 +256,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def tick(self) -> None:
         """Do a turn; with `has_more_work` the next one is due at once."""
         self._check_running()
+        self._has_new_acks = False
         self._onTick(0)
         if self._installation is not None:
             self._install_step(self._installation)
@@ -262,23 +264,11 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self._leftover = None
 
     @property
-    def is_advance_enough(self) -> bool:
-        """Whether a turn between two looks at the timers has to do no more than `advance`."""
+    def needs_full_turn(self) -> bool:
+        """Whether an election, a checkpoint installation or a retransmission needs more than a light turn."""
         if self.may_campaign or self._installation is not None or self._leftover is not None:
-            return False
-        return self.sent_index > 0 or self._SyncObj__raftState != LEADER  # else somebody lacks what was sent
-
-    def advance(self) -> None:
-        """Do what entries need of a turn: commit those that a majority holds, apply, append what was proposed."""
-        self._check_running()
-        if self._SyncObj__raftState == LEADER:
-            index = self._majority_index
-            if index > self._SyncObj__raftCommitIndex and self.journal.term_at(index) == self.journal.term:
-                self._SyncObj__raftCommitIndex = self.journal.committed = index
-        if self._SyncObj__raftCommitIndex > self._SyncObj__raftLastApplied:
-            self._SyncObj__applyLogEntries()
-        if self._proposed:
-            self._checkCommandsToApply()
+            return True
+        return self.sent_index == 0 and self._SyncObj__raftState == LEADER
 
     @property
     def has_more_work(self) -> bool:
@@ -290,14 +280,9 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         if self.has_more_work or self.may_campaign:
             return True
         return self.is_leader and (
-            self.sent_index < self.journal.last_index or self._majority_index > self.commit_index
+            self.sent_index < self.journal.last_index
+            or (self._has_new_acks and self.commit_index < self.journal.last_index)
         )
-
-    @property
-    def _majority_index(self) -> int:
-        """The log index up to which a majority, this leader included, is known to hold the log."""
-        held = sorted(self._SyncObj__raftMatchIndex.values())
-        return held[len(held) // 2] if held else self.journal.last_index
 
     @property
     def is_log_applied(self) -> bool:
@@ -314,59 +299,32 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def step(self, peer: str, message: RaftMessage) -> None:
         """Take in a message that the filter has passed."""
         if isinstance(message, Append):
-            if not self._take_entries(peer, message):
-                previous = {"prevLogIdx": message.previous_index, "prevLogTerm": message.previous_term}
-                self.follow(peer, message.term, message.commit_index, **previous, entries=message.entries)
+            previous = {"prevLogIdx": message.previous_index, "prevLogTerm": message.previous_term}
+            self.follow(peer, message.term, message.commit_index, **previous, entries=message.entries)
         elif isinstance(message, AppendPiece):
             piece = CheckpointPiece(message.index, message.offset, message.data, message.is_last)
             self.follow(peer, message.term, message.commit_index, serialized=piece)
         elif isinstance(message, AppendReply):
-            self._step_reply(peer, message)
+            self._deliver_reply(peer, message)
         elif isinstance(message, RequestVote):
             last = {"last_log_index": message.last_index, "last_log_term": message.last_term}
             self._deliver(peer, "request_vote", term=message.term, **last)
         elif isinstance(message, Vote):
             self._deliver(peer, "response_vote", term=message.term)
 
-    def _take_entries(self, peer: str, message: Append) -> bool:
-        """Append entries that follow the whole log, as they nearly always do, from the leader that is followed already.
+    def _deliver_reply(self, peer: str, message: AppendReply) -> None:
+        """Pass a follower's reply to the library.
 
-        Return False when that is not so.
+        After an acknowledgement the library rewinds the follower's next index to the acknowledged entry, and would
+        retransmit everything in flight. Links are ordered and reliable, so the next index is put back.
         """
-        journal = self.journal
-        is_usual = (
-            self._SyncObj__raftLeader is self._nodes[peer]
-            and self._SyncObj__raftState == FOLLOWER
-            and (message.term, message.previous_index) == (journal.term, journal.last_index)
-            and message.previous_term == journal.last_term
-        )
-        if not is_usual:
-            return False
-        self._check_running()
-        self._SyncObj__raftElectionDeadline = time.monotonic() + self.random_timeout_s()
-        try:
-            for entry in message.entries:
-                journal.append(*entry)
-        except MemoryError:
-            self.fail(out_of_memory("appending to the log"))
-        last = journal.last_index
-        if message.commit_index > self._SyncObj__raftCommitIndex:
-            self._SyncObj__raftCommitIndex = journal.committed = min(message.commit_index, last)
-        self.reply(peer, last + 1, is_reset=False)
-        return True
-
-    def _step_reply(self, peer: str, message: AppendReply) -> None:
-        """Note at the leader what a follower holds, or from where it asks for entries."""
-        self._check_running()
-        if self._SyncObj__raftState != LEADER:
-            return
-        node, held, next_indexes = self._nodes[peer], self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
-        if message.is_reset:
-            next_indexes[node] = message.next_index
-        elif message.is_success and message.next_index > held[node] + 1:
-            held[node] = message.next_index - 1
-            next_indexes[node] = max(next_indexes[node], message.next_index)  # what is on its way is not sent again
-        self._SyncObj__lastResponseTime[node] = library.monotonicTime()
+        node, next_indexes = self._nodes[peer], self._SyncObj__raftNextIndex
+        unsent = next_indexes.get(node, 0)
+        reply = {"next_node_idx": message.next_index, "reset": message.is_reset, "success": message.is_success}
+        self._deliver(peer, "next_node_idx", **reply)
+        if message.is_success and self.is_leader:
+            next_indexes[node] = max(next_indexes[node], unsent)
+            self._has_new_acks = True
 
     def follow(self, peer: str, term: int, commit_index: int, **entries: Any) -> None:
         """Follow the leader of a term; without `entries` look at none."""
@@ -465,17 +423,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     def propose(self, commands: list[bytes], done: Callable[[list[Any] | None, int], None]) -> None:
         """Queue commands as one log entry; `done` gets their results, or None and the library's reason."""
-        self._proposed.append((commands, done))
-
-    def _checkCommandsToApply(self) -> None:
-        """Append what was proposed. Without the leadership it never happens: whoever waits was told of the loss."""
-        proposed, self._proposed = self._proposed, []
-        if self.is_leader:
-            journal, waiting = self.journal, self._SyncObj__commandsWaitingCommit
-            for commands, done in proposed:
-                index, term = journal.last_index + 1, journal.term
-                journal.append(encode_commands(commands), index, term)
-                waiting[index].append((term, done))
+        self._applyCommand(encode_commands(commands), done)
 
     def replicate(self) -> None:
         """Send all followers what they were not sent yet, at once and not with the next heartbeat."""
@@ -483,12 +431,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             return
         self.sent_index = self.journal.last_index
         self._is_some_behind = self._is_prompt_known = False
-        next_indexes, first = self._SyncObj__raftNextIndex, self.journal.first_index
-        if any(next_indexes[node] <= first for node in self._SyncObj__connectedNodes):
-            self._SyncObj__sendAppendEntries()  # with a checkpoint for who is behind the log
-            return
-        for peer in self._nodes:
-            self._feed(peer)
+        self._send_new_entries(self._nodes)
 
     def replicate_to_majority(self) -> None:
         """Send new entries to as many followers as a majority needs; the others get them with the next `replicate`."""
@@ -496,8 +439,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self.sent_index, self._is_some_behind = self.journal.last_index, True
             if not self._is_prompt_known:
                 self._find_prompt()
-            for peer in self._prompt:
-                self._feed(peer)
+            self._send_new_entries(self._prompt)
 
     def _find_prompt(self) -> None:
         """Choose who gets entries first: those who were the first to acknowledge what all were sent."""
@@ -506,15 +448,21 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         peers.sort(key=lambda peer: (held[self._nodes[peer]], peer in self._prompt), reverse=True)
         self._prompt, self._is_prompt_known = peers[: (len(self._nodes) + 1) // 2], True
 
-    def _feed(self, peer: str) -> None:
-        """Send a connected follower the entries that it was not sent yet."""
-        journal, node, next_indexes = self.journal, self._nodes[peer], self._SyncObj__raftNextIndex
-        first = journal.first_index
-        while first < next_indexes[node] <= journal.last_index and node in self._SyncObj__connectedNodes:
-            position = next_indexes[node] - first
-            entries, (_, previous, previous_term) = journal.slice(position, None), journal.entries[position - 1]
-            next_indexes[node] = entries[-1][1] + 1
-            self._send_entries(peer, previous, previous_term, entries)
+    def _send_new_entries(self, peers: Iterable[str]) -> None:
+        """Have the library send AppendEntries to those of `peers` that have unsent entries.
+
+        The library can only send to all connected followers, and restarts its heartbeat timer when it does. So the
+        other followers appear disconnected during the call, and the timer is restored for their sake.
+        """
+        connected, next_indexes = self._SyncObj__connectedNodes, self._SyncObj__raftNextIndex
+        last, heartbeat_at_s = self.journal.last_index, self._SyncObj__newAppendEntriesTime
+        skipped = connected - {node for peer in peers if next_indexes[node := self._nodes[peer]] <= last}
+        connected -= skipped
+        try:
+            self._SyncObj__sendAppendEntries()
+        finally:
+            connected |= skipped
+            self._SyncObj__newAppendEntriesTime = heartbeat_at_s
 
     def hear_leader(self) -> None:
         """Note a sign of life of the leader of this term."""

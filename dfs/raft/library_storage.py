@@ -104,8 +104,7 @@ class LibraryCheckpoints:
         return False
 
     def cancelTransmisstion(self, node: Any) -> None:
-        if not self._engine.is_congested(node.id):
-            self.cancel(node.id)
+        """Do nothing: the library also calls this for paused and skipped followers. `Engine.peer_lost` cancels."""
 
     def cancel(self, peer: str) -> None:
         sender = self._senders.pop(peer, None)

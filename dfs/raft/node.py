@@ -267,9 +267,9 @@ class RaftNode:
         if not self.is_running:
             return
         engine, journal = self.engine, self.journal
-        is_whole = self._is_turn_whole or not engine.is_advance_enough
+        is_whole = self._is_turn_whole or engine.needs_full_turn
         if not (is_whole or engine.is_leader):
-            if self._let_work(engine.advance) and engine.has_more_work:
+            if self._let_work(engine.tick) and engine.has_more_work:
                 self.go_on()
             return
         if self.is_solo and journal.durable < journal.sequence:
@@ -277,7 +277,7 @@ class RaftNode:
             return
         self._is_turn_whole = False
         self._user.turn_begins()
-        if not self._let_work(engine.tick if is_whole else engine.advance):
+        if not self._let_work(engine.tick):
             return
         # Where syncs are quick it is the processors that changes wait for: the others get many entries in one go.
         if not self._let_work(engine.replicate if is_whole or not journal.is_quick else engine.replicate_to_majority):

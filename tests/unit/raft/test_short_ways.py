@@ -31,7 +31,7 @@ def sent_entries(node: SingleNode) -> list[str]:
 def change(node: SingleNode) -> list[str]:
     """Propose a change; return who gets it at once."""
     node.engine.propose([b"x"], lambda _results, _reason: None)
-    node.engine.advance()
+    node.engine.tick()
     sent_entries(node)
     node.engine.replicate_to_majority()
     return sent_entries(node)
@@ -46,10 +46,10 @@ def test_an_entry_of_an_older_term_is_committed_only_by_one_of_the_own_term(node
     node.sync()
     assert (node.engine.is_leader, node.journal.last_index) == (True, 4)
     node.acknowledge("c", 4)
-    node.engine.advance()
+    node.engine.tick()
     assert node.engine.commit_index == 1
     node.acknowledge("c", 5)
-    node.engine.advance()
+    node.engine.tick()
     assert (node.engine.commit_index, node.engine.applied_index) == (4, 4)
 
 
@@ -80,10 +80,10 @@ def test_a_change_goes_to_whoever_is_connected(node: SingleNode) -> None:
 def test_a_turn_does_more_while_somebody_lacks_what_it_was_sent(node: SingleNode) -> None:
     node.lead()
     node.engine.replicate()
-    assert node.engine.is_advance_enough
+    assert not node.engine.needs_full_turn
     node.engine.peer_lost("b")
     node.engine.peer_connected("b")
-    assert not node.engine.is_advance_enough
+    assert node.engine.needs_full_turn
 
 
 def test_where_somebody_reads_no_sync_holds_up_the_loop_for_long(node: SingleNode) -> None:
