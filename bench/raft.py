@@ -1,8 +1,8 @@
-"""Measure the hardened Raft log: three processes on loopback, every acknowledged command fdatasynced.
+"""Benchmark the Raft log with three processes on loopback and an fdatasync before every acknowledgement.
 
-Prints commands/s and latency by outstanding commands, linearizable reads/s, the disk's own fdatasync rate, the same
-load on stock pysyncobj (which syncs nothing), the ratios to both, and the time from a kill -9 of the leader to the
-next acknowledged command.
+The report shows command throughput and latency by concurrency, linearizable reads per second, the disk's fdatasync
+rate, the same load on stock pysyncobj (which never fsyncs), the ratios to both, and the failover time from a SIGKILL of
+the leader to the next acknowledged command.
 
     python bench/raft.py [--parts load,reads,idle,stock,kills] [--seconds 3] [--kills 20] [--folder /tmp]
 """
@@ -33,7 +33,7 @@ COMMAND_SIZE = 200  # bytes
 
 
 class Master:
-    """A child process, and the queue of its answers."""
+    """A Raft node in a child process, and the queue of its replies."""
 
     def __init__(self, name: str, peers: str, folder: Path, timeouts: str, program: Path = HARDENED) -> None:
         self.name = name
@@ -54,7 +54,7 @@ class Master:
             self.answers.put(json.loads(line))
 
     def ask(self, line: str, key: str) -> dict[str, Any]:
-        """Send a line and return the next answer that holds `key`."""
+        """Send a line and return the next reply that contains `key`."""
         assert self.child.stdin is not None
         if line:
             self.child.stdin.write(line + "\n")
@@ -81,7 +81,7 @@ def leader_of(masters: dict[str, Master]) -> Master:
 
 
 def measure_disk(folder: Path, seconds: float) -> float:
-    """Return fdatasyncs per second of 4 KiB overwrites."""
+    """Return the number of fdatasync calls per second for 4 KiB overwrites."""
     with (folder / "probe").open("wb") as file:
         file.write(bytes(1 << 20))
         file.flush()
@@ -99,11 +99,11 @@ def measure_load(leader: Master, seconds: float) -> dict[int, float]:
     for outstanding in OUTSTANDING:
         found = leader.ask(f"load {outstanding} {seconds} {COMMAND_SIZE}", "rate")
         rates[outstanding] = found["rate"]
-        print(f"  {outstanding:4} outstanding: {told(found)}", flush=True)
+        print(f"  {outstanding:4} outstanding: {describe(found)}", flush=True)
     return rates
 
 
-def told(found: dict[str, Any]) -> str:
+def describe(found: dict[str, Any]) -> str:
     errors = f", errors: {found['errors']}" if found["errors"] else ""
     return f"{found['rate']:7,}/s, p50 {found['p50_ms']} ms, p99 {found['p99_ms']} ms{errors}"
 
@@ -112,7 +112,7 @@ def measure_idle(masters: dict[str, Master]) -> None:
     before = {master.name: master.cpu_s() for master in masters.values()}
     time.sleep(3)
     shares = [f"{master.name} {(master.cpu_s() - before[master.name]) / 3:.1%}" for master in masters.values()]
-    print(f"idle masters, of a CPU: {', '.join(shares)}")
+    print(f"CPU use of idle masters: {', '.join(shares)}")
 
 
 def measure_failover(masters: dict[str, Master], peers: str, folder: Path, arguments: argparse.Namespace) -> None:
@@ -157,11 +157,11 @@ def measure_hardened(folder: Path, parts: set[str], arguments: argparse.Namespac
     try:
         leader = leader_of(masters)
         if "load" in parts:
-            print(f"hardened, fdatasync on, commands of {COMMAND_SIZE} bytes:")
+            print(f"dfs, with fdatasync, commands of {COMMAND_SIZE} bytes:")
             rates = measure_load(leader, arguments.seconds)
         for outstanding in OUTSTANDING if "reads" in parts else ():
             found = leader.ask(f"reads {outstanding} {arguments.seconds}", "rate")
-            print(f"linearizable reads, {outstanding:4} outstanding: {told(found)}", flush=True)
+            print(f"linearizable reads, {outstanding:4} outstanding: {describe(found)}", flush=True)
         if "idle" in parts:
             measure_idle(masters)
         if "kills" in parts:
@@ -175,7 +175,7 @@ def measure_hardened(folder: Path, parts: set[str], arguments: argparse.Namespac
 def measure_stock(folder: Path, arguments: argparse.Namespace) -> dict[int, float]:
     masters = start(folder, free_peers(), arguments.timeouts, STOCK)
     try:
-        print("stock pysyncobj, nothing synced:")
+        print("stock pysyncobj, without fsync:")
         return measure_load(leader_of(masters), arguments.seconds)
     finally:
         for master in masters.values():
@@ -187,12 +187,12 @@ def main() -> None:
     parser.add_argument("--parts", default=",".join(PARTS), help="what to measure")
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--kills", type=int, default=20)
-    parser.add_argument("--timeouts", default="0.5,1.0", help="election timeout, shortest and longest, in seconds")
-    parser.add_argument("--folder", default=None, help="where the journals are written (its disk is measured)")
+    parser.add_argument("--timeouts", default="0.5,1.0", help="minimum and maximum election timeout in seconds")
+    parser.add_argument("--folder", default=None, help="directory for the journals, on the disk to measure")
     arguments = parser.parse_args()
     parts = set(arguments.parts.split(","))
     if unknown := parts - set(PARTS):
-        parser.error(f"there is no part {', '.join(sorted(unknown))}; there are {', '.join(PARTS)}")
+        parser.error(f"unknown part {', '.join(sorted(unknown))}; choose from {', '.join(PARTS)}")
     with tempfile.TemporaryDirectory(dir=arguments.folder) as name:
         folder = Path(name)
         syncs = measure_disk(folder, 1.0)

@@ -1,6 +1,6 @@
-"""Run one master's Raft log as a process of its own, driven by lines on stdin; bench/raft.py and a test start it.
+"""Run one Raft node as a process controlled through stdin, for bench/raft.py and test_raft_processes.py.
 
-Lines in: `load K SECONDS SIZE`, `reads K SECONDS`, `append TEXT`, `dump`, `status`. Lines out: JSON.
+Input lines: `load K SECONDS SIZE`, `reads K SECONDS`, `append TEXT`, `dump`, `status`. Output lines are JSON.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ KEY = ClusterKey.from_secret(b"bench secret of thirty-two bytes!", "bench")
 
 
 class Machine:
-    """Counts what it applies, and keeps what is not the filling of a benchmark."""
+    """A state machine that counts all commands and keeps the texts of `append`."""
 
     level = LEVEL_FIRST
 
@@ -54,7 +54,7 @@ def quantile(values: list[float], share: float) -> float:
 
 
 async def measure(call: Callable[[], Awaitable[Any]], outstanding: int, seconds: float) -> None:
-    """Keep `outstanding` calls in flight and tell rate and latency."""
+    """Keep `outstanding` calls in flight, and print their rate and latency."""
     times: list[float] = []
     errors: list[str] = []
     end = time.monotonic() + seconds

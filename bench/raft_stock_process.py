@@ -1,7 +1,7 @@
-"""Run one node of the stock pysyncobj as a process of its own, for comparison; bench/raft.py starts it.
+"""Run one stock pysyncobj node as a process, as the baseline for bench/raft.py.
 
-As shipped and at its fastest: its own threads, sockets and journal, one message per command, nothing ever synced.
-Lines in: `load K SECONDS SIZE`, `status`. Lines out: JSON, as of bench/raft_process.py.
+The library runs in its fastest configuration, with its own threads, sockets and journal, one message per command and no
+fsync. Input lines: `load K SECONDS SIZE`, `status`. Output lines are JSON, as in bench/raft_process.py.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 
 
 class Counter(SyncObj):  # type: ignore[misc]  # the library has no types
-    """Counts commands."""
+    """A replicated counter of commands."""
 
     def __init__(self, name: str, peers: dict[str, str], journal: str) -> None:
         conf = SyncObjConf(journalFile=journal, appendEntriesUseBatch=False, commandsWaitLeader=False)
@@ -37,7 +37,7 @@ def say(**facts: object) -> None:
 
 
 def load(counter: Counter, outstanding: int, seconds: float, size: int) -> None:
-    """Keep `outstanding` commands in flight: each answer asks for the next one, in the library's own thread."""
+    """Keep `outstanding` commands in flight; each completion submits the next one from the library's thread."""
     command, times, errors = b"x" * size, [], []
     ended, running = threading.Event(), outstanding
     begun_s = time.monotonic()
@@ -86,5 +86,5 @@ def main(name: str, peers: str, folder: str, _timeouts: str) -> None:
 
 
 if __name__ == "__main__":
-    logging.disable()  # under load it says again and again that it truncates entries that were applied
+    logging.disable()  # under load the library keeps logging that it truncates applied entries
     main(*sys.argv[1:5])

@@ -1,24 +1,30 @@
-"""Raft for the masters: one log of commands, the same on a majority of disks, applied by all in the same order.
+"""Raft for the masters: one log of commands, stored on a quorum of disks and applied by all in the same order.
 
-How a command travels:
+pysyncobj is the Raft engine. It runs elections, appends entries, builds and handles AppendEntries, tracks what each
+follower holds, advances the commit index and drives the apply loop. Every write takes that path; dfs has no commit rule
+of its own. Only `engine` imports the library.
 
-1. Propose. `dfs.raft.log.RaftLog` gathers what callers want into one entry (`batching` says how long it waits
-   for others) and gives it to the leader's `engine`. A follower refuses: nothing is forwarded.
-2. Journal. The engine appends the entry to the `journal`. `node`, which has the rhythm, syncs once for all that came in
-   a turn of the loop. The leader's own disk counts in the majority only after that.
-3. Messages. The engine says what the others must know in messages of `wire`. `transport` has a `link` to each master,
-   and lets a message leave only when the journal records that it speaks of are on disk. At the other side the
-   `message_filter` judges it before that master's engine takes the `step`.
-4. Commit. Followers acknowledge what is on their disks. What a majority holds is committed, and stays for ever.
-5. Apply. Each engine gives committed entries to its state machine (`replicated_log`); the leader's results go back to
-   the callers. Now and then the whole state becomes a `checkpoint`, and the journal before it is deleted.
+dfs supplies the disk, clock and network, and adds what the library lacks: fsync before every acknowledgement, pre-vote,
+ReadIndex, batching, verified checkpoints, a join protocol, and workarounds for the library's defects
+(docs/internals/raft-simulation.md). In alternating paired runs with fsync enabled, bypassing the library for ordinary
+writes raised the clients' `mkdir` throughput by 0 to 7%; docs/internals/masters.md has the method and the spread.
 
-A read appends nothing: the leader proves with a round of messages that it still leads (`rounds`).
+The path of a write:
 
-Around that: `membership` keeps a master with an empty disk from voting, `identity` knows the disks behind the masters'
-names, `records` is the format of the journal's files, and `folder` reads the state of a master that does not run.
+1. Propose. `log.RaftLog` batches commands into one entry (`batching` decides how long to wait for more) and passes it
+   to the leader's `engine`. A follower rejects proposals and does not forward them.
+2. Append. The library appends the entry to the `journal`. `node` schedules one fdatasync for all records of an event
+   loop iteration.
+3. Replicate. The library's messages are translated to the `wire` format. `transport` has a `link` to each master, and
+   holds a message until the journal records it depends on are durable. On the receiving side, `message_filter`
+   validates the message before the library sees it.
+4. Commit. A follower acknowledges entries once they are on its disk. The leader's filter holds acknowledgements until
+   the entries are on the leader's disk too. The library then commits the entries that a quorum holds.
+5. Apply. Each engine applies committed entries to its state machine (`replicated_log`), and the leader returns the
+   results. Periodically the whole state is written as a `checkpoint`, and older journal segments are deleted.
 
-Elections, log matching and the commit index are the library's, pysyncobj. All else is ours: disk, network, pre-vote,
-reads, checkpoints, and the cures of the library's faults (docs/internals/raft-simulation.md). Only
-`engine` knows the library.
+A read appends nothing: the leader confirms its leadership with a ReadIndex round (`rounds`).
+
+In addition, `membership` keeps a master with an empty disk from voting, `identity` tracks the disk of each master,
+`records` defines the journal's file format, and `folder` reads the data directory of a stopped master.
 """

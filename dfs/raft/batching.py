@@ -1,43 +1,44 @@
-"""Whether the next log entry waits for others: changes of callers that have just been answered and call again.
+"""Adaptive batching: decide whether the next log entry should wait briefly for more commands.
 
-An entry costs each master a sync, a message and its share of work, whatever it holds. Callers that wait for their
-answers are decided together and come back one after the other: an entry begun with the first of them would make all
-others wait for the one after it. So it waits until as many are there as took part before, but never for long
-(`BATCH_WAIT_S`), and never for a caller that was alone. After an entry that took as long itself it always does so;
-after a quicker one as long as they come: callers that do other things in between were waited for in vain, and then the
-next such waits are left out, twice as many each time.
+Every entry costs each master an fdatasync, a message and some CPU time, regardless of its size. Synchronous clients
+receive their replies together but send their next requests one after another. If the first request started an entry
+immediately, all the others would have to wait for the following one. The next entry therefore waits until it has as
+many commands as were recently in progress, for at most `BATCH_WAIT_S`. A single client never waits.
+
+The delay always applies after an entry that itself took at least `BATCH_WAIT_S`. After faster entries it backs off
+exponentially whenever it times out, since the clients are evidently doing other work between requests.
 """
 
 from __future__ import annotations
 
 BATCH_WAIT_S = 0.001
-LEFT_OUT_MAX = 63  # waits left out between two that are tried, while nobody comes in time
+BACKOFF_MAX = 63  # backoff limit: the number of delays skipped between two attempts
 
 
 class BatchDelay:
-    """What an entry waits for. Times are this machine's monotonic seconds."""
+    """The state of the batching delay. Times are local monotonic seconds."""
 
     def __init__(self) -> None:
-        self._begun_s: float | None = None  # when the first entry of those on their way was made
-        self._decided = 0  # changes of theirs that have their results
+        self._begun_s: float | None = None  # creation time of the oldest entry in flight
+        self._decided = 0  # commands completed since then
         self._enough = 0
-        self._left_out = self._left_out_yet = 0  # waits after quick entries since a vain one: in all, and still to come
+        self._backoff = self._skips_left = 0  # delays to skip after a timeout: in total, and remaining
 
     def entry_made(self, now_s: float) -> None:
         if self._enough:
-            self._left_out = 0  # they came
+            self._backoff = 0  # the delay paid off
         self._enough = 0
         if self._begun_s is None:
             self._begun_s = now_s
 
     def decided(self, count: int) -> None:
-        """Note that so many changes have their results: their callers may call again."""
+        """Record that `count` commands have completed, so their clients may soon send more."""
         self._decided += count
 
     def all_applied(self, waiting: int, now_s: float) -> bool:
-        """Hear that no entry is on its way any more; return whether the `waiting` changes are to wait for others.
+        """Record that no entry is in flight, and return whether the `waiting` commands should wait for more.
 
-        Then `waited` is to be called after `BATCH_WAIT_S`.
+        If so, the caller must call `waited` after `BATCH_WAIT_S`.
         """
         if self._begun_s is None:
             return False
@@ -47,9 +48,9 @@ class BatchDelay:
         return not self.is_enough(waiting)
 
     def _may_try(self) -> bool:
-        """Whether to wait after a quick entry, too."""
-        if self._left_out_yet:
-            self._left_out_yet -= 1
+        """Return whether the backoff allows a delay after a fast entry."""
+        if self._skips_left:
+            self._skips_left -= 1
             return False
         return True
 
@@ -57,6 +58,6 @@ class BatchDelay:
         return waiting >= self._enough
 
     def waited(self) -> None:
-        """Whoever is not here yet goes with a later entry."""
+        """Record that the delay timed out. Commands that arrive later go into a later entry."""
         self._enough = 0
-        self._left_out = self._left_out_yet = min(2 * self._left_out + 1, LEFT_OUT_MAX)
+        self._backoff = self._skips_left = min(2 * self._backoff + 1, BACKOFF_MAX)

@@ -1,12 +1,12 @@
-"""Checkpoints: the whole replicated state in one file that is either sound to the last byte or refused.
+"""Checkpoints (Raft snapshots): the whole replicated state in one checksummed file.
 
-Format: `MAGIC`, frames `size crc32c data`, and a trailer with the BLAKE2b digest of all before it. The first frame
-tells the last two log entries that the state holds. A file appears under its name `checkpoint-<log index>` only after
-its bytes are on disk, so a newer one never replaces an older one in place.
+Format: `MAGIC`, frames of `size crc32c data`, and a trailer with the BLAKE2b digest of everything before it. The first
+frame holds the last two log entries that the state includes. A file is renamed to `checkpoint-<log index>.dfs` only
+after it has been fsynced, and never overwrites an older checkpoint.
 
-They are written in a forked child, and travel to a follower in bounded pieces. There one pass both proves and loads
-them beside the present state, in steps that never hold the loop for long: nothing is exchanged before the last byte
-was checked.
+A forked child writes the checkpoint. The leader sends it to a follower in pieces of bounded size. The follower verifies
+and loads it in a single pass, in short steps that do not block the event loop, and replaces its state only after the
+whole file has been verified.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ import msgspec
 from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
 from dfs.log import get_logger
-from dfs.raft.journal import CHECKPOINTS, make_folder, sync_directory
+from dfs.raft.journal import CHECKPOINTS, make_directory, sync_directory
 from dfs.raft.records import Entry
 from dfs.raft.replicated_log import CheckpointFile, Loading, LoadsInSteps, StateMachine
 
 MAGIC = b"DFScp\r\n\x01"  # the last byte is the format version
-FRAME_SIZE_MAX = 64 * 1024 * 1024  # bytes; a state machine dumps in smaller pieces
-PIECE_SIZE = 256 * 1024  # bytes sent to a follower at a time
-KEPT = 2  # checkpoints in the folder: the newest and the one before
-WRITE_TIMEOUT_S = 1800.0  # a child that takes longer is ended and counts as failed
-_SYNC_EVERY = 2 * 1024 * 1024  # bytes received between two syncs, so that each is short: they hold the loop
+FRAME_SIZE_MAX = 64 * 1024 * 1024  # bytes; a state machine must dump its state in smaller pieces
+PIECE_SIZE = 256 * 1024  # bytes sent to a follower per message
+KEPT = 2  # checkpoints retained: the newest and the previous one
+WRITE_TIMEOUT_S = 1800.0  # a child that takes longer is killed, and the checkpoint fails
+_SYNC_EVERY = 2 * 1024 * 1024  # bytes received per fdatasync; kept small because each one blocks the event loop
 _DIGEST_SIZE = 32
 _FRAME = struct.Struct("<II")  # size, crc
-_TRAILER = 0xFFFFFFFF  # in place of a size
+_TRAILER = 0xFFFFFFFF  # value of the size field that marks the trailer
 _FILE_NAME = re.compile(r"checkpoint-(\d{20})\.dfs")
-_EXIT_NOT_OS = 120  # exit status of a child that failed otherwise than by an OSError, whose status is its errno
+_EXIT_NOT_OS = 120  # exit status of the child after any failure but an OSError, for which it exits with the errno
 
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointHead:
-    """What the state of a checkpoint holds: all entries up to and with `last`. `previous` is the entry before it."""
+    """The log position of a checkpoint: it includes all entries up to `last`. `previous` is the entry before that."""
 
     previous: Entry
     last: Entry
@@ -70,7 +70,7 @@ def _damaged(path: Path, why: str) -> StorageCorrupt:
 
 
 def write_checkpoint(path: Path, head: CheckpointHead, pieces: Iterable[bytes], *, fsync: bool) -> None:
-    """Write a whole checkpoint file; it is on disk when this returns, its name is not yet."""
+    """Write and fsync a checkpoint file. The caller must fsync the directory."""
     digest = hashlib.blake2b(digest_size=_DIGEST_SIZE)
 
     def put(data: bytes) -> None:
@@ -81,7 +81,7 @@ def write_checkpoint(path: Path, head: CheckpointHead, pieces: Iterable[bytes], 
         put(MAGIC)
         for piece in _with_head(head, pieces):
             if len(piece) > FRAME_SIZE_MAX:
-                raise AssertionError(f"a state piece of {len(piece)} bytes is over {FRAME_SIZE_MAX}")
+                raise AssertionError(f"a state piece of {len(piece)} bytes exceeds the limit of {FRAME_SIZE_MAX}")
             put(_FRAME.pack(len(piece), crc32c(piece)))
             put(piece)
         put(_FRAME.pack(_TRAILER, 0))
@@ -97,12 +97,12 @@ def _with_head(head: CheckpointHead, pieces: Iterable[bytes]) -> Iterator[bytes]
 
 
 def read_frames(path: Path) -> Generator[bytes]:
-    """Yield the frames, the head first; raise `StorageCorrupt`. Only a run to the end proves the file."""
+    """Yield the frames, header first, or raise `StorageCorrupt`. The file is verified only after the last frame."""
     digest = hashlib.blake2b(digest_size=_DIGEST_SIZE)
     with path.open("rb") as file:
         magic = file.read(len(MAGIC))
         if magic != MAGIC:
-            raise _damaged(path, f"it begins with {magic!r}; if a newer version of dfs wrote it, upgrade")
+            raise _damaged(path, f"unknown magic number {magic!r}; if a newer version of dfs wrote it, upgrade")
         digest.update(magic)
         while True:
             start = file.read(_FRAME.size)
@@ -120,7 +120,7 @@ def read_frames(path: Path) -> Generator[bytes]:
 
 
 def verify_checkpoint(path: Path) -> CheckpointHead:
-    """Read the whole file and return its head; raise `StorageCorrupt`."""
+    """Verify the whole file and return its header, or raise `StorageCorrupt`."""
     head, pieces = open_checkpoint(path)
     for _ in pieces:
         pass
@@ -128,9 +128,9 @@ def verify_checkpoint(path: Path) -> CheckpointHead:
 
 
 def open_checkpoint(path: Path) -> tuple[CheckpointHead, Generator[bytes]]:
-    """Return the head and the pieces to come; raise `StorageCorrupt`, here and while they are taken.
+    """Return the header and a generator of the state's pieces. Both this call and the generator raise `StorageCorrupt`.
 
-    Nothing is proved before the pieces have come to their end.
+    The file is verified only when the generator is exhausted.
     """
     frames = read_frames(path)
     frame = next(frames, None)
@@ -140,22 +140,22 @@ def open_checkpoint(path: Path) -> tuple[CheckpointHead, Generator[bytes]]:
         return CheckpointHead(*_HEAD_DECODER.decode(frame)), frames
     except msgspec.DecodeError as error:
         frames.close()
-        raise _damaged(path, f"its head cannot be read ({error})") from None
+        raise _damaged(path, f"its header cannot be decoded ({error})") from None
 
 
 def read_pieces(path: Path) -> Iterator[bytes]:
-    """Yield the pieces of the state of a checkpoint that `verify_checkpoint` has passed."""
+    """Yield the state's pieces from a checkpoint that has passed `verify_checkpoint`."""
     return open_checkpoint(path)[1]
 
 
 class CheckpointFolder:
-    """The folder with the newest checkpoint and the one before."""
+    """The directory that holds the newest checkpoint and the previous one."""
 
-    def __init__(self, folder: Path, *, fsync: bool) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, fsync: bool) -> None:
+        self.folder = directory
         self.fsync = fsync
-        make_folder(folder)
-        for leftover in folder.glob("*.tmp"):
+        make_directory(directory)
+        for leftover in directory.glob("*.tmp"):
             leftover.unlink()
 
     def path(self, index: int) -> Path:
@@ -167,7 +167,7 @@ class CheckpointFolder:
         return sorted(int(name[1]) for name in names if name)
 
     def find(self, index: int | None = None) -> CheckpointFile | None:
-        """Return the checkpoint `index`, or the newest one; None when it is not there."""
+        """Return the checkpoint at `index` (default: the newest), or None if it does not exist."""
         indexes = self.indexes()
         wanted = index if index is not None else indexes[-1] if indexes else 0
         try:
@@ -181,7 +181,7 @@ class CheckpointFolder:
         return self.path(indexes[-1]) if indexes else None
 
     def publish(self, draft: Path, index: int) -> None:
-        """Give a written file its name and drop what is older than the one before it."""
+        """Rename a finished file into place, and delete all but the two newest checkpoints."""
         draft.rename(self.path(index))
         if self.fsync:
             sync_directory(self.folder)
@@ -190,18 +190,19 @@ class CheckpointFolder:
 
 
 class CheckpointWriter:
-    """Writes one checkpoint at a time in a forked child, which has the state as it was at the fork.
+    """A writer of one checkpoint at a time, using a forked child that sees the state as of the fork.
 
-    The child closes what it inherited (a listening socket kept open would hold the port after a kill), never touches
-    the event loop, logs nothing (a lock may be held by a thread that it does not have) and ends by `os._exit`.
+    The child closes inherited descriptors, since an open listening socket would keep the port bound after the master
+    is killed. It does not use the event loop, does not log (another thread may have held the logging lock at the fork)
+    and exits with `os._exit`.
     """
 
-    def __init__(self, folder: CheckpointFolder) -> None:
-        self._folder = folder
+    def __init__(self, directory: CheckpointFolder) -> None:
+        self._directory = directory
         self._child = 0
         self._begun_s = 0.0
         self._deadline_s = 0.0
-        self.index = 0  # of the checkpoint being written, or last written
+        self.index = 0  # log index of the checkpoint being written, or last written
 
     @property
     def is_writing(self) -> bool:
@@ -209,27 +210,27 @@ class CheckpointWriter:
 
     def start(self, head: CheckpointHead, dump: Callable[[], Iterator[bytes]]) -> None:
         if self._child:
-            raise AssertionError("a checkpoint is being written already")
+            raise AssertionError("a checkpoint is already being written")
         self.index = head.index
         self._begun_s = time.monotonic()
         self._deadline_s = self._begun_s + WRITE_TIMEOUT_S
         parent = os.getpid()
-        with warnings.catch_warnings():  # from 3.12 on fork warns when there are threads; the child uses none of them
+        with warnings.catch_warnings():  # Python 3.12+ warns about fork with threads; the child uses none of them
             warnings.simplefilter("ignore", DeprecationWarning)
             child = os.fork()
         if child:
             self._child = child
         else:
-            _run_child(self._folder, head, dump, parent)
+            _run_child(self._directory, head, dump, parent)
 
     def poll(self) -> bool | None:
-        """Return True once when a checkpoint is complete, False once when it failed, None otherwise."""
+        """Return True (once) if the checkpoint completed, False (once) if it failed, and None otherwise."""
         if not self._child:
             return None
         try:
             found, status = os.waitpid(self._child, os.WNOHANG)
-        except ChildProcessError:  # somebody else reaped it: the file tells
-            found, status = self._child, 0 if self._folder.path(self.index).exists() else 1
+        except ChildProcessError:  # the child was reaped elsewhere; it succeeded if the file exists
+            found, status = self._child, 0 if self._directory.path(self.index).exists() else 1
         if not found:
             if time.monotonic() > self._deadline_s:
                 self.stop()
@@ -242,11 +243,11 @@ class CheckpointWriter:
         else:
             code = os.waitstatus_to_exitcode(status)
             why = os.strerror(code) if 0 < code < _EXIT_NOT_OS else f"exit status {code}"
-            _log.error("checkpoint_failed", index=self.index, folder=str(self._folder.folder), why=why)
+            _log.error("checkpoint_failed", index=self.index, folder=str(self._directory.folder), why=why)
         return not status
 
     def stop(self) -> None:
-        """End the child, if there is one; its checkpoint does not appear."""
+        """Kill the child, if any, and delete its unfinished checkpoint."""
         child, self._child = self._child, 0
         if child:
             with contextlib.suppress(ProcessLookupError, ChildProcessError):
@@ -255,13 +256,13 @@ class CheckpointWriter:
             self._draft(self.index).unlink(missing_ok=True)
 
     def _draft(self, index: int) -> Path:
-        return self._folder.folder / f"checkpoint-{index:020d}.tmp"
+        return self._directory.folder / f"checkpoint-{index:020d}.tmp"
 
 
 def _run_child(
-    folder: CheckpointFolder, head: CheckpointHead, dump: Callable[[], Iterator[bytes]], parent: int
+    directory: CheckpointFolder, head: CheckpointHead, dump: Callable[[], Iterator[bytes]], parent: int
 ) -> None:
-    """Write and publish, then end this process whatever happens."""
+    """Write and publish the checkpoint in the child process, then exit."""
     status = _EXIT_NOT_OS
     try:
         signal.set_wakeup_fd(-1)
@@ -270,10 +271,10 @@ def _run_child(
         os.closerange(3, min(os.sysconf("SC_OPEN_MAX"), 1 << 20))
         gc.disable()
         os.nice(10)
-        draft = folder.folder / f"checkpoint-{head.index:020d}.tmp"
-        write_checkpoint(draft, head, _while_child_of(parent, dump()), fsync=folder.fsync)
-        _check_parent(parent)  # the draft of that name may be another one's by now: of the child of the next master
-        folder.publish(draft, head.index)
+        draft = directory.folder / f"checkpoint-{head.index:020d}.tmp"
+        write_checkpoint(draft, head, _while_child_of(parent, dump()), fsync=directory.fsync)
+        _check_parent(parent)  # after a restart of the master, the temporary file may belong to its new child
+        directory.publish(draft, head.index)
         status = 0
     except OSError as error:
         status = min(error.errno or _EXIT_NOT_OS, _EXIT_NOT_OS)
@@ -282,7 +283,7 @@ def _run_child(
 
 
 def _while_child_of(parent: int, pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Pass pieces on until the parent is gone: an orphan must not work on."""
+    """Yield the pieces, but raise as soon as the parent has exited, so that an orphan stops working."""
     for piece in pieces:
         _check_parent(parent)
         yield piece
@@ -290,12 +291,12 @@ def _while_child_of(parent: int, pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 def _check_parent(parent: int) -> None:
     if os.getppid() != parent:
-        raise OSError(errno.ESRCH, "the master ended")
+        raise OSError(errno.ESRCH, "the master has exited")
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointPiece:
-    """A part of a checkpoint file on its way to a follower. `offset` in bytes; `index` names the checkpoint."""
+    """A byte range of a checkpoint file, sent to a follower. `index` is the log index of the checkpoint."""
 
     index: int
     offset: int
@@ -304,7 +305,7 @@ class CheckpointPiece:
 
 
 class CheckpointSender:
-    """Reads one checkpoint in pieces. It stays readable although a newer one replaces it meanwhile."""
+    """A reader of one checkpoint, piece by piece. It keeps the file open, so deleting the checkpoint is harmless."""
 
     def __init__(self, path: Path, index: int) -> None:
         self._file: BinaryIO = path.open("rb")
@@ -322,16 +323,16 @@ class CheckpointSender:
 
 
 class CheckpointReceiver:
-    """Collects the pieces of one checkpoint; a gap or another checkpoint begins anew."""
+    """A collector of one checkpoint's pieces. A gap or a piece of another checkpoint abandons the transfer."""
 
-    def __init__(self, folder: CheckpointFolder) -> None:
-        self._folder = folder
-        self._draft = folder.folder / "received.tmp"
+    def __init__(self, directory: CheckpointFolder) -> None:
+        self._directory = directory
+        self._draft = directory.folder / "received.tmp"
         self._file: BinaryIO | None = None
         self._index = self._offset = self._synced = 0
 
     def take(self, piece: CheckpointPiece) -> Path | None:
-        """Return the draft when the last piece has come: on disk, but not verified."""
+        """Write a piece. After the last one, return the path of the temporary file, fsynced but not verified."""
         if piece.offset == 0:
             self.close()
             self._file, self._index, self._offset, self._synced = self._draft.open("wb"), piece.index, 0, 0
@@ -340,7 +341,7 @@ class CheckpointReceiver:
             return None
         self._file.write(piece.data)
         self._offset += len(piece.data)
-        if self._folder.fsync and (piece.is_last or self._offset - self._synced >= _SYNC_EVERY):
+        if self._directory.fsync and (piece.is_last or self._offset - self._synced >= _SYNC_EVERY):
             self._file.flush()
             os.fdatasync(self._file.fileno())
             self._synced = self._offset
@@ -356,13 +357,14 @@ class CheckpointReceiver:
 
 
 class Installation:
-    """A received checkpoint on its way into the state machine.
+    """A received checkpoint that is being loaded into the state machine.
 
-    `loading.step` until it returns True: all is loaded and proved. Then `loading.install`, and `step` again likewise.
+    Call `loading.step` until it returns True, which means loaded and verified. Then call `loading.install`, and `step`
+    again until it returns True, to free the old state.
     """
 
     def __init__(self, draft: Path, machine: StateMachine) -> None:
-        """Open the file; raise `StorageCorrupt` when not even its head can be read."""
+        """Open the file; raise `StorageCorrupt` if its header is unreadable."""
         self.draft = draft
         self.head, self._pieces = open_checkpoint(draft)
         self.loading: Loading
@@ -372,12 +374,12 @@ class Installation:
             self.loading = _WholeLoading(machine.load, self._pieces)
 
     def close(self) -> None:
-        """Give up."""
+        """Abandon the installation."""
         self._pieces.close()
 
 
 class _WholeLoading:
-    """The loading of a state machine that can only load in one go."""
+    """A `Loading` adapter for a state machine that cannot load incrementally."""
 
     def __init__(self, load: Callable[[list[bytes]], None], pieces: Iterator[bytes]) -> None:
         self._load, self._pieces = load, pieces

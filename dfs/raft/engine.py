@@ -1,22 +1,22 @@
-"""Raft itself: pysyncobj behind an interface of our own types. No other module knows the library.
+"""The adapter around pysyncobj, the Raft implementation. No other module imports the library.
 
-`step` takes a message in, `propose` takes commands, `tick` does a turn; what is to be said goes to an `Outbox`, and
-committed entries to the state machine. Everything runs on one thread, and nothing in here waits.
+`step` delivers a message, `propose` queues commands, and `tick` runs the library once. Outgoing messages go to an
+`Outbox`, and committed entries to the state machine. Everything runs on one thread and never waits for the network.
 
-The library decides elections, log matching and the commit index. What is overridden, and why (the letters are those of
-docs/internals/raft-simulation.md):
-- term and vote go through the journal, and a second vote or a term going back stops the process (a);
-- the election deadline reads "never" until a pre-vote round was won (f1);
-- applying runs no pickle, and an exception stops the process instead of running the entry again for ever (e5, e6, e7);
-- checkpoints are verified whole before anything is replaced, and nothing runs on without its state (h1 to h5, j10);
-- the log keeps a tail behind a checkpoint, so that a follower that was away for a moment needs no checkpoint.
+The library runs elections, appends entries, builds and handles AppendEntries, tracks what each follower holds, advances
+the commit index and drives the apply loop. This subclass changes the following, mostly to work around the defects
+listed in docs/internals/raft-simulation.md:
 
-What an ordinary change needs of the library (appended, sent, acknowledged, committed) is here once more in a few lines,
-since it costs little else than the code that runs (`advance`, `_feed`, `_take_entries`, `_step_reply`). Timers,
-elections, conflicts and checkpoints are left to the library.
+- The term and vote are stored in the journal. A second vote in a term, or a decreasing term, stops the process.
+- The library sees an infinite election timeout until a pre-vote round has succeeded.
+- New entries are sent immediately, not with the next heartbeat, and entries in flight are not retransmitted.
+- A slow follower appears disconnected until its send queue has drained (backpressure).
+- Commands are not pickled. An exception while applying stops the process, where the library would retry forever.
+- A checkpoint is fully verified before it replaces anything, and a node never starts without its state.
+- Compaction keeps a tail of the log, so that a follower that was briefly absent does not need a checkpoint.
 """
 
-# ruff: noqa: N802 - the names are the library's
+# ruff: noqa: N802 - the library dictates these names
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from dfs.raft import checkpoint
 from dfs.raft.checkpoint import CheckpointFolder, CheckpointHead, CheckpointPiece, Installation
 from dfs.raft.journal import Journal, disk_error
 from dfs.raft.library_storage import LibraryCheckpoints, LibraryJournal
-from dfs.raft.records import WAY_OUT, Entry
+from dfs.raft.records import RECOVERY_ADVICE, Entry
 from dfs.raft.replicated_log import (
     NOTHING,
     Loading,
@@ -52,13 +52,13 @@ from dfs.raft.wire import Append, AppendPiece, AppendReply, RaftMessage, Request
 LIBRARY_VERSION = "0.3.17"
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
 ROLES = {FOLLOWER: "follower", CANDIDATE: "candidate", LEADER: "leader"}
-KEEP_ENTRIES = 5_000  # log entries kept in memory behind a checkpoint: as many as etcd keeps for slow followers
-KEEP_SIZE = 8 * 1024 * 1024  # bytes of commands kept behind a checkpoint at most: some ten thousands of calls
-BACKLOG_HIGH = 8 * 1024 * 1024  # bytes queued to a slow follower before it is left alone
-BACKLOG_LOW = 1024 * 1024  # bytes at which it is served again
-CHECKPOINT_BACKLOG = 4 * 1024 * 1024  # bytes of a checkpoint on their way to a follower at once
+KEEP_ENTRIES = 5_000  # log entries kept in memory before a checkpoint; etcd keeps the same number for slow followers
+KEEP_SIZE = 8 * 1024 * 1024  # limit in bytes on those entries; tens of thousands of typical commands
+BACKLOG_HIGH = 8 * 1024 * 1024  # bytes queued for a follower at which replication to it is paused
+BACKLOG_LOW = 1024 * 1024  # bytes queued at which replication resumes
+CHECKPOINT_BACKLOG = 4 * 1024 * 1024  # bytes of a checkpoint that may be queued for a follower
 _NEVER_S = float("inf")
-_ENDLESS = 1 << 60  # switches the library's own limits off: ours are elsewhere
+_ENDLESS = 1 << 60  # disables a limit of the library; dfs enforces its own
 _log = get_logger(__name__)
 _PRIVATE = """
     raftCurrentTerm votedForNodeId raftElectionDeadline raftState raftLeader raftCommitIndex raftLastApplied
@@ -69,39 +69,39 @@ _PRIVATE_NAMES = frozenset(f"_SyncObj__{name}" for name in _PRIVATE.split())
 
 
 def check_library() -> None:
-    """Raise `ConfigError` unless the library is exactly the one that the overrides were written for."""
+    """Raise `ConfigError` unless the installed library is the exact version that the overrides were written for."""
     names = set(vars(SyncObj))
     for member in vars(SyncObj).values():
         names.update(getattr(getattr(member, "__code__", None), "co_names", ()))
     missing = sorted(_PRIVATE_NAMES - names)
     if library.VERSION != LIBRARY_VERSION or missing:
         raise ConfigError(
-            f"pysyncobj {library.VERSION} is installed, {LIBRARY_VERSION} is needed (lacking {missing}): "
+            f"pysyncobj {library.VERSION} is installed, but {LIBRARY_VERSION} is required (missing names: {missing}): "
             f"pip install pysyncobj=={LIBRARY_VERSION}"
         )
 
 
-library.monotonicTime = time.monotonic  # what it is there, without a function around it
+library.monotonicTime = time.monotonic  # the same clock, without the library's wrapper function
 
 
 class EngineStopped(Exception):
-    """The engine met a state that it must not go on from; its failure was reported before."""
+    """The engine has stopped, after a shutdown or after a fatal error that was already reported."""
 
 
 class Outbox(Protocol):
-    """Where messages to other masters go."""
+    """The queue for messages to other masters."""
 
     def put(self, peer: str, message: RaftMessage, needed: int) -> bool:
-        """Queue a message that may leave when journal record `needed` is durable; return False without a link."""
+        """Queue a message until journal record `needed` is durable; return False if the peer is disconnected."""
 
     def backlog(self, peer: str) -> int:
-        """Return how many bytes wait for a master."""
+        """Return the number of bytes queued for a peer."""
 
 
 class Node(LibraryNode):  # type: ignore[misc]  # the library has no types
-    """The library's name for a master: one object for each, so that it is found in dictionaries without Python code."""
+    """The library's handle for a master, interned so that dictionary lookups use fast identity hashing."""
 
-    id = ""  # of the object; the library computes it each time
+    id = ""  # a plain attribute instead of the library's property
     _known: ClassVar[dict[str, Node]] = {}
     __eq__ = object.__eq__
     __ne__ = object.__ne__
@@ -115,7 +115,7 @@ class Node(LibraryNode):  # type: ignore[misc]  # the library has no types
 
 
 class _Transport(Transport):  # type: ignore[misc]  # the library has no types
-    """What the library takes for its transport."""
+    """pysyncobj's Transport interface, which passes outgoing messages to a callback."""
 
     ready = True
 
@@ -131,7 +131,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     """One Raft node.
 
     `on_role(old, new)` and `on_failure(error)` are called from inside the engine and must not call back into it.
-    After a failure every entrance raises `EngineStopped`.
+    After a failure, `tick` and `step` raise `EngineStopped`.
     """
 
     _is_live = False  # the library's constructor must not write its defaults into the journal
@@ -145,7 +145,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         name: str,
         peers: list[str],
         journal: Journal,
-        folder: CheckpointFolder,
+        directory: CheckpointFolder,
         machine: StateMachine,
         outbox: Outbox,
         election_timeout_s: tuple[float, float],
@@ -157,49 +157,49 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.journal = journal
         self.machine = machine
         self.election_deadline_s = 0.0
-        self.heard_at_s = time.monotonic()  # when a leader was last heard of; at start: now, to be careful
+        self.leader_seen_at_s = time.monotonic()  # last message from a leader; at startup, assume that one is active
         self.may_campaign = False
-        self.is_forced = False  # the coming election was asked for by the leader
+        self.is_forced = False  # the next election is a leadership transfer
         self.voters: set[str] = set()
-        self._own_entry_term = -1  # the last term in which this leader has applied an entry of that term
-        self.sent_index = 0  # last log index that was handed to the outbox, for a majority at least
-        self._is_some_behind = False  # others have yet to be sent what was
-        self._prompt: list[str] = []  # who gets entries first
-        self._is_prompt_known = False
-        self.serials: dict[str, int] = dict.fromkeys(peers, 0)  # last message of entries sent to a peer
-        self.answered_serial = 0  # of the message being handled: replies name it
-        self.matched = (0, 0)  # (term, log index) up to which the log agrees with the leader of that term
+        self._own_entry_term = -1  # the last term in which this leader applied an entry of that term
+        self.sent_index = 0  # last log index sent to at least a quorum; 0 forces a send to all followers
+        self._has_deferred_entries = False  # followers outside the quorum have unsent entries
+        self._preferred: list[str] = []  # the followers that get new entries first
+        self._is_preferred_current = False
+        self.serials: dict[str, int] = dict.fromkeys(peers, 0)  # serial of the last AppendEntries sent to each peer
+        self.answered_serial = 0  # serial of the message being handled, which the reply echoes
+        self.matched = (0, 0)  # (term, log index) up to which the log matches the leader of that term
         self.checkpoint_index = 0
         self.checkpoint_size = 0  # journal.appended_size at the last checkpoint
         self.checkpoint_failed_at_s: float | None = None
         self._outbox, self._role_changed, self._report_failure = outbox, on_role, on_failure
-        self._paused: set[str] = set()  # slow followers: the library sees them as disconnected
+        self._paused: set[str] = set()  # slow followers, which the library sees as disconnected
         self._is_stopped = False
         self._has_new_acks = False  # an acknowledgement arrived since the last tick, so the commit index may advance
         self._installation: Installation | None = None  # a received checkpoint that is being loaded
-        self._leftover: Loading | None = None  # one that was installed: the state before is being cleared away
+        self._leftover: Loading | None = None  # an installed checkpoint whose previous state is being freed
         self._nodes: dict[str, Any] = {peer: Node(peer) for peer in peers}
         self.timeout_min_s, self.timeout_max_s = election_timeout_s
         if not journal.entries:
             journal.append(NOTHING, 1, 0)
         create, library.createJournal = library.createJournal, lambda _file=None: LibraryJournal(journal)
         try:
-            conf, transport = self._configuration(heartbeat_s, folder), _Transport(self._send)
+            conf, transport = self._configuration(heartbeat_s, directory), _Transport(self._send)
             super().__init__(Node(name), list(self._nodes.values()), conf, nodeClass=Node, transport=transport)
         finally:
             library.createJournal = create
         self._is_live = True
         self._poller = SimpleNamespace(poll=lambda _timeout_s: None)  # the event loop polls
-        self.checkpoints = self._SyncObj__serializer = LibraryCheckpoints(self, folder)
+        self.checkpoints = self._SyncObj__serializer = LibraryCheckpoints(self, directory)
         self._SyncObj__needLoadDumpFile = False
         self._load_at_start()
 
-    def _configuration(self, heartbeat_s: float, folder: CheckpointFolder) -> Any:
+    def _configuration(self, heartbeat_s: float, directory: CheckpointFolder) -> Any:
         return SyncObjConf(
             autoTick=False,
             appendEntriesUseBatch=True,
-            appendEntriesPeriod=heartbeat_s * 0.75,  # looked at every heartbeat: each time it is to be over
-            appendEntriesBatchSizeBytes=_ENDLESS,  # slices of the journal are bounded; a smaller one means pickles (j8)
+            appendEntriesPeriod=heartbeat_s * 0.75,  # shorter than the timer, so that every timer tick finds it due
+            appendEntriesBatchSizeBytes=_ENDLESS,  # journal slices are bounded; the library would pickle and split
             commandsQueueSize=0,
             commandsWaitLeader=False,
             raftMinTimeout=self.timeout_min_s,
@@ -209,13 +209,13 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             dynamicMembershipChange=False,
             logCompactionMinEntries=_ENDLESS,
             logCompactionMinTime=_ENDLESS,
-            fullDumpFile=str(folder.folder),
+            fullDumpFile=str(directory.folder),
             serializer=lambda *_: None,
             deserializer=lambda *_: None,
             onStateChanged=self._change_role,
         )
 
-    # --- facts -----------------------------------------------------------------------------------------------
+    # --- state -----------------------------------------------------------------------------------------------
 
     @property
     def role(self) -> int:
@@ -240,21 +240,21 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def leads_with_own_entry(self) -> bool:
-        """Whether this leader has applied an entry of its own term: only then it knows what is committed."""
+        """Whether this leader has applied an entry of its own term; only then is its commit index up to date."""
         if not self.is_leader:
             return False
         term = self.journal.term
         if self._own_entry_term != term and self.journal.term_at(self.applied_index) == term:
-            self._own_entry_term = term  # what it applies from here on is of this term, too
+            self._own_entry_term = term  # cached: all later entries have this term too
         return self._own_entry_term == term
 
     def match_index(self, peer: str) -> int:
         return int(self._SyncObj__raftMatchIndex.get(self._nodes[peer], 0))
 
-    # --- a turn ----------------------------------------------------------------------------------------------
+    # --- ticks -----------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Do a turn; with `has_more_work` the next one is due at once."""
+        """Run the library once: elect, commit, apply and append. Call again while `has_more_work` is true."""
         self._check_running()
         self._has_new_acks = False
         self._onTick(0)
@@ -265,7 +265,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def needs_full_turn(self) -> bool:
-        """Whether an election, a checkpoint installation or a retransmission needs more than a light turn."""
+        """Whether an election, a checkpoint installation or a retransmission is pending."""
         if self.may_campaign or self._installation is not None or self._leftover is not None:
             return True
         return self.sent_index == 0 and self._SyncObj__raftState == LEADER
@@ -276,7 +276,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def is_turn_due(self) -> bool:
-        """Whether a turn would do more than look at the time, which it does every half heartbeat anyway."""
+        """Whether a tick has work other than timers, which the node runs every heartbeat interval anyway."""
         if self.has_more_work or self.may_campaign:
             return True
         return self.is_leader and (
@@ -286,18 +286,18 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def is_log_applied(self) -> bool:
-        """Whether no entry is on its way: neither here to be sent, synced and committed, nor to be applied."""
+        """Whether every log entry has been applied, so that none is in flight."""
         return self._SyncObj__raftLastApplied >= self.journal.last_index
 
     @property
     def is_installing(self) -> bool:
-        """Whether a received checkpoint is being loaded; entries of the log are of no use until it is."""
+        """Whether a received checkpoint is being loaded. Incoming entries are ignored meanwhile."""
         return self._installation is not None
 
-    # --- messages in -----------------------------------------------------------------------------------------
+    # --- incoming messages -----------------------------------------------------------------------------------
 
     def step(self, peer: str, message: RaftMessage) -> None:
-        """Take in a message that the filter has passed."""
+        """Deliver a message that has passed the filter to the library."""
         if isinstance(message, Append):
             previous = {"prevLogIdx": message.previous_index, "prevLogTerm": message.previous_term}
             self.follow(peer, message.term, message.commit_index, **previous, entries=message.entries)
@@ -327,7 +327,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self._has_new_acks = True
 
     def follow(self, peer: str, term: int, commit_index: int, **entries: Any) -> None:
-        """Follow the leader of a term; without `entries` look at none."""
+        """Deliver an AppendEntries. Without `entries`, it only sets the leader and the commit index."""
         self._deliver(peer, "append_entries", term=term, commit_index=commit_index, **entries)
 
     def _deliver(self, peer: str, kind: str, **fields: Any) -> None:
@@ -337,13 +337,13 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         except MemoryError:
             self.fail(out_of_memory("handling a Raft message"))
 
-    # --- messages out ----------------------------------------------------------------------------------------
+    # --- outgoing messages -----------------------------------------------------------------------------------
 
     def _send(self, peer: str, message: dict[str, Any]) -> bool:
-        """Put a message of the library, in our form, into the outbox."""
+        """Translate a message from the library to the wire format and queue it."""
         journal, kind = self.journal, message["type"]
         if kind == "append_entries":
-            if message.get("serialized", message) is None:  # no piece to send now: the library would ask on and on
+            if message.get("serialized", message) is None:  # no checkpoint piece available: stop the library polling
                 self._pause(peer)
                 return False
             if "serialized" in message:
@@ -356,7 +356,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             return self._outbox.put(peer, request, journal.sequence)
         if kind == "response_vote":
             return self._outbox.put(peer, Vote(message["term"]), journal.sequence)
-        return False  # a command to be forwarded: proposals end here instead
+        return False  # the library wants to forward a command; dfs fails such proposals instead
 
     def _next_serial(self, peer: str) -> int:
         if self._outbox.backlog(peer) > BACKLOG_HIGH:
@@ -365,7 +365,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return self.serials[peer]
 
     def _send_entries(self, peer: str, previous: int, previous_term: int, entries: list[Entry]) -> bool:
-        """Send entries. They may overtake our own sync: our own vote for them is withheld instead (`MessageFilter`)."""
+        """Send entries without waiting for the local fsync; `MessageFilter` delays their acknowledgements instead."""
         journal, serial = self.journal, self._next_serial(peer)
         total = journal.sums.at(previous)
         start, total = (0, 0) if total is None else (journal.sums.start, total)
@@ -380,7 +380,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         )
 
     def reply(self, peer: str, next_index: int, *, is_reset: bool) -> bool:
-        """Tell the leader what is held, or from where entries are missing (`AppendReply`)."""
+        """Queue an `AppendReply`, to be sent once all current journal records are on disk."""
         journal = self.journal
         if not is_reset:
             self.matched = (journal.term, next_index - 1)
@@ -390,7 +390,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     # --- connections and slow followers ----------------------------------------------------------------------
 
     def peer_connected(self, peer: str) -> None:
-        """What was on its way over the old link is lost: send again from what is known to have arrived."""
+        """Resume replication from the follower's match index, since messages on the old connection may be lost."""
         if self.is_leader:
             match = self.match_index(peer)
             self._SyncObj__raftNextIndex[self._nodes[peer]] = (match or self.journal.last_index) + 1
@@ -399,18 +399,18 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._SyncObj__onNodeConnected(self._nodes[peer])
 
     def peer_lost(self, peer: str) -> None:
-        self._is_prompt_known = False
+        self._is_preferred_current = False
         self._paused.discard(peer)
         self._SyncObj__onNodeDisconnected(self._nodes[peer])
         self.checkpoints.cancel(peer)
 
     def _pause(self, peer: str) -> None:
-        """Leave a slow follower alone until its backlog has gone."""
+        """Stop sending to a slow follower until its backlog has drained."""
         self._paused.add(peer)
         self._SyncObj__onNodeDisconnected(self._nodes[peer])
 
     def resume_followers(self) -> None:
-        """Serve those again that have caught up."""
+        """Resume sending to paused followers whose backlog has drained."""
         for peer in sorted(self._paused):
             if self._outbox.backlog(peer) < BACKLOG_LOW:
                 self._paused.discard(peer)
@@ -422,31 +422,31 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     # --- actions ---------------------------------------------------------------------------------------------
 
     def propose(self, commands: list[bytes], done: Callable[[list[Any] | None, int], None]) -> None:
-        """Queue commands as one log entry; `done` gets their results, or None and the library's reason."""
+        """Queue commands as one log entry. `done` receives their results, or None and the library's error code."""
         self._applyCommand(encode_commands(commands), done)
 
     def replicate(self) -> None:
-        """Send all followers what they were not sent yet, at once and not with the next heartbeat."""
-        if not self.is_leader or (self.sent_index >= self.journal.last_index and not self._is_some_behind):
+        """Send unsent entries to all followers now, instead of with the next heartbeat."""
+        if not self.is_leader or (self.sent_index >= self.journal.last_index and not self._has_deferred_entries):
             return
         self.sent_index = self.journal.last_index
-        self._is_some_behind = self._is_prompt_known = False
+        self._has_deferred_entries = self._is_preferred_current = False
         self._send_new_entries(self._nodes)
 
     def replicate_to_majority(self) -> None:
-        """Send new entries to as many followers as a majority needs; the others get them with the next `replicate`."""
+        """Send new entries to just enough followers for a quorum; the rest get them with the next `replicate`."""
         if self.is_leader and self.sent_index < self.journal.last_index:
-            self.sent_index, self._is_some_behind = self.journal.last_index, True
-            if not self._is_prompt_known:
-                self._find_prompt()
-            self._send_new_entries(self._prompt)
+            self.sent_index, self._has_deferred_entries = self.journal.last_index, True
+            if not self._is_preferred_current:
+                self._choose_preferred()
+            self._send_new_entries(self._preferred)
 
-    def _find_prompt(self) -> None:
-        """Choose who gets entries first: those who were the first to acknowledge what all were sent."""
+    def _choose_preferred(self) -> None:
+        """Choose the connected followers with the highest match index, keeping the previous choice on a tie."""
         held, connected = self._SyncObj__raftMatchIndex, self._SyncObj__connectedNodes
         peers = [peer for peer, node in self._nodes.items() if node in connected]
-        peers.sort(key=lambda peer: (held[self._nodes[peer]], peer in self._prompt), reverse=True)
-        self._prompt, self._is_prompt_known = peers[: (len(self._nodes) + 1) // 2], True
+        peers.sort(key=lambda peer: (held[self._nodes[peer]], peer in self._preferred), reverse=True)
+        self._preferred, self._is_preferred_current = peers[: (len(self._nodes) + 1) // 2], True
 
     def _send_new_entries(self, peers: Iterable[str]) -> None:
         """Have the library send AppendEntries to those of `peers` that have unsent entries.
@@ -464,25 +464,25 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             connected |= skipped
             self._SyncObj__newAppendEntriesTime = heartbeat_at_s
 
-    def hear_leader(self) -> None:
-        """Note a sign of life of the leader of this term."""
-        self.heard_at_s = time.monotonic()
+    def record_leader_contact(self) -> None:
+        """Record a message from the current leader, and restart the election timeout."""
+        self.leader_seen_at_s = time.monotonic()
         if not self.is_leader:
-            self._SyncObj__raftElectionDeadline = self.heard_at_s + self.random_timeout_s()
+            self._SyncObj__raftElectionDeadline = self.leader_seen_at_s + self.random_timeout_s()
 
     def random_timeout_s(self) -> float:
         return float(self._SyncObj__generateRaftTimeout())
 
-    def note_response(self, peer: str) -> None:
+    def record_response(self, peer: str) -> None:
         self._SyncObj__lastResponseTime[self._nodes[peer]] = time.monotonic()
 
     def adopt_term(self, term: int) -> None:
-        """Become a follower of a higher term that was heard of, without a vote in it."""
+        """Step down to follower in a higher term, without casting a vote."""
         if term > self.journal.term:
             self.step(next(iter(self._nodes)), RequestVote(term, 0, -1, False))
 
     def fail(self, error: DfsError) -> NoReturn:
-        """Stop for good: going on could lose or invent data."""
+        """Stop permanently and report the error, because continuing could lose or corrupt data."""
         if not self._is_stopped:
             self._is_stopped = True
             self._report_failure(error)
@@ -505,7 +505,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self.is_forced = False
         self._role_changed(old, new)
 
-    # --- term, vote and election deadline (faults a, f1) -----------------------------------------------------
+    # --- term, vote and election deadline --------------------------------------------------------------------
 
     @property
     def _SyncObj__raftCurrentTerm(self) -> int:
@@ -515,7 +515,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def _SyncObj__raftCurrentTerm(self, term: int) -> None:
         if self._is_live and term != self.journal.term:
             if term < self.journal.term:
-                self.fail(InternalError(f"Raft term {term} after term {self.journal.term}: a bug, report it"))
+                self.fail(InternalError(f"Raft term decreased from {self.journal.term} to {term}; report this bug"))
             self.journal.set_vote(term, None)
             self.voters.clear()
 
@@ -527,7 +527,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def _SyncObj__votedForNodeId(self, vote: str | None) -> None:
         if self._is_live and vote is not None and vote != self.journal.vote:
             if self.journal.vote is not None:
-                self.fail(InternalError(f"a second vote in Raft term {self.journal.term}: a bug, report it"))
+                self.fail(InternalError(f"attempted a second vote in Raft term {self.journal.term}; report this bug"))
             self.journal.set_vote(self.journal.term, vote)
 
     @property
@@ -539,7 +539,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.election_deadline_s = deadline_s
         self.may_campaign = False
 
-    # --- the log, without the library's long way to it -------------------------------------------------------
+    # --- log access, directly on the journal -----------------------------------------------------------------
 
     def _SyncObj__getCurrentLogIndex(self) -> int:
         return self.journal.entries[-1][1]
@@ -550,18 +550,18 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             return []
         return self.journal.slice(position, None if count is None else position + count)
 
-    # --- applying (faults e5, e6, e7) ------------------------------------------------------------------------
+    # --- applying --------------------------------------------------------------------------------------------
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> list[Any] | None:
         self._check_running()
         try:
             return apply_entry(self.machine, command, self.applied_index + 1)
-        except DfsError as error:  # going on would part the masters
+        except DfsError as error:  # continuing would make the masters diverge
             if error.__cause__ is not None:
                 _log.exception("apply_failed", index=self.applied_index + 1)
             self.fail(error)
 
-    # --- checkpoints (faults h1 to h5, j10) ------------------------------------------------------------------
+    # --- checkpoints -----------------------------------------------------------------------------------------
 
     def checkpoint_soon(self) -> None:
         if not self.checkpoints.writer.is_writing:
@@ -579,23 +579,23 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self.checkpoint_failed_at_s = time.monotonic()
 
     def accept_checkpoint(self, draft: Path) -> None:
-        """Begin to load a received checkpoint beside the present state, if it is newer than what is here."""
+        """Start loading a received checkpoint alongside the current state, if it is newer."""
         try:
             installation = Installation(draft, self.machine)
         except StorageCorrupt as error:
             _log.error("checkpoint_received_damaged", why=str(error))
             return
-        if self._is_news(installation.head):
+        if self._is_new(installation.head):
             self._installation = installation
             _log.info("checkpoint_installing", index=installation.head.index)
         else:
             installation.close()
 
-    def _is_news(self, head: CheckpointHead) -> bool:
+    def _is_new(self, head: CheckpointHead) -> bool:
         return head.index > self.applied_index and self.journal.term_at(head.index) != head.last[2]
 
     def _install_step(self, installation: Installation) -> None:
-        """Do one step; after the last one publish the file, then replace journal and state, then say so."""
+        """Run one loading step. After the last one, publish the file, replace journal and state, and acknowledge."""
         try:
             if not installation.loading.step():
                 return
@@ -604,16 +604,16 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             _log.error("checkpoint_received_damaged", why=str(error))
             return
         self._installation = None
-        if self.is_leader or not self._is_news(installation.head):
+        if self.is_leader or not self._is_new(installation.head):
             return
         self.checkpoints.writer.stop()
-        folder = self.checkpoints.folder
+        directory = self.checkpoints.directory
         try:
-            folder.publish(installation.draft, installation.head.index)
+            directory.publish(installation.draft, installation.head.index)
         except OSError as error:
-            self.fail(disk_error(error, folder.folder, "storing a checkpoint"))
+            self.fail(disk_error(error, directory.folder, "storing a checkpoint"))
         try:
-            self._begin_log(folder.path(installation.head.index), installation.head)
+            self._begin_log(directory.path(installation.head.index), installation.head)
         except StorageCorrupt as error:
             self.fail(error)
         installation.loading.install()
@@ -623,49 +623,51 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self.reply(self.leader_name, self.journal.last_index + 1, is_reset=False)
 
     def _load_at_start(self) -> None:
-        """Load what is on disk; raise `StorageCorrupt` that says the way out rather than start with less."""
-        path = self.checkpoints.folder.newest()
+        """Load the newest checkpoint; raise `StorageCorrupt` with recovery advice if it is missing or damaged."""
+        path = self.checkpoints.directory.newest()
         first = self.journal.first_index
         if path is None:
             if first != 1:
                 raise StorageCorrupt(
                     f"the Raft journal starts at index {first} and the checkpoint before it is missing in "
-                    f"{self.checkpoints.folder.folder}; put it back there, or {WAY_OUT}"
+                    f"{self.checkpoints.directory.folder}; put the checkpoint back, or {RECOVERY_ADVICE}"
                 )
             return
         try:
             self._load_checkpoint(path)
         except StorageCorrupt as error:
-            raise StorageCorrupt(f"{error}. {self._way_out(path)}") from error
+            raise StorageCorrupt(f"{error}. {self._recovery_advice(path)}") from error
 
-    def _way_out(self, damaged: Path) -> str:
-        older = self.checkpoints.folder.indexes()[:-1]
+    def _recovery_advice(self, damaged: Path) -> str:
+        older = self.checkpoints.directory.indexes()[:-1]
         reach = older[-1] if older else 1
         if self.journal.first_index <= reach <= self.journal.last_index:
-            before = f"the checkpoint before it ({self.checkpoints.folder.path(reach)})" if older else "the very start"
-            return f"The journal reaches back to {before}: move {damaged.name} out of the folder and start again"
-        return f"The journal does not reach back far enough to do without it: {WAY_OUT}"
+            before = (
+                f"the previous checkpoint ({self.checkpoints.directory.path(reach)})" if older else "the first entry"
+            )
+            return f"The journal reaches back to {before}: move {damaged.name} out of the directory and restart"
+        return f"The journal does not reach back far enough to recover without it: {RECOVERY_ADVICE}"
 
     def _load_checkpoint(self, path: Path) -> None:
-        head = checkpoint.verify_checkpoint(path)  # whole, before anything is touched
+        head = checkpoint.verify_checkpoint(path)  # verify the whole file before changing anything
         self._begin_log(path, head)
         self.machine.load(checkpoint.read_pieces(path))
         self._loaded(head.index)
 
     def _begin_log(self, path: Path, head: CheckpointHead) -> None:
-        """Let the journal begin with the last entries of a checkpoint, unless it holds them."""
+        """Reset the journal to the last two entries of a checkpoint, unless it already contains them."""
         journal, index = self.journal, head.index
         if journal.term_at(index) != head.last[2]:
             if journal.first_index > index and journal.first_index != 1:
                 raise StorageCorrupt(f"checkpoint {path} ends at {index}, the journal starts at {journal.first_index}")
-            if head.last[2] > journal.term:  # the power failed after the checkpoint was there, before its term was
+            if head.last[2] > journal.term:  # a power loss came after the checkpoint was saved but before its term was
                 journal.set_vote(head.last[2], None)
             journal.reset()
             journal.append(*head.previous)
             journal.append(*head.last)
 
     def _loaded(self, index: int) -> None:
-        """Go on from a checkpoint that the state machine holds now."""
+        """Update the indexes after the state machine has loaded the checkpoint at `index`."""
         try:
             check_level(self.machine)
         except VersionMismatch as error:
@@ -673,21 +675,21 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         journal = self.journal
         self._SyncObj__raftLastApplied = index
         self._SyncObj__raftCommitIndex = journal.committed = max(self.commit_index, index)
-        self._forget_before(index - 1)
+        self._compact_before(index - 1)
         behind = index - journal.first_index + 1
         self.checkpoint_index = index
         self.checkpoint_size = journal.appended_size - sum(len(entry[0]) for entry in journal.entries[behind:])
         _log.info("checkpoint_loaded", index=index, log_end=journal.last_index)
 
     def _SyncObj__deleteEntriesTo(self, index: int) -> None:
-        """A checkpoint that holds `index` and the entry after it is on disk."""
-        self._forget_before(index)
-        kept = self.checkpoints.folder.indexes()
-        if len(kept) > 1:  # the journal must reach back to the checkpoint before
+        """Compact the log; a checkpoint that includes `index` and the following entry is on disk."""
+        self._compact_before(index)
+        kept = self.checkpoints.directory.indexes()
+        if len(kept) > 1:  # the journal must reach back to the previous checkpoint
             self.journal.release(kept[-2] - 1)
 
-    def _forget_before(self, index: int) -> None:
-        """Drop entries from memory, but keep a tail before `index` for followers that are a little behind."""
+    def _compact_before(self, index: int) -> None:
+        """Drop old entries from memory, keeping a tail before `index` for followers that lag slightly."""
         journal = self.journal
         position = index - journal.first_index
         oldest = max(0, position - KEEP_ENTRIES)

@@ -1,9 +1,8 @@
-"""The state in the folder of a master that does not run: its checkpoint, and all of its log after that.
+"""Read-only access to the state in a stopped master's data directory: its checkpoint plus all later log entries.
 
-Not a byte is changed. For the day on which the masters have nothing but copies of their folders: the one with the
-longest log is exported, and all begin anew with that (docs/admin/operating.md). The end of the log
-may hold changes that were
-never acknowledged.
+This serves disaster recovery when only copies of the masters' data directories remain: the copy with the longest log is
+exported, and the export is imported on all masters (docs/admin/operating.md). The end of the log may contain changes
+that were never acknowledged.
 """
 
 from __future__ import annotations
@@ -25,54 +24,54 @@ from dfs.raft.replicated_log import StateMachine, apply_entry
 
 @dataclass(frozen=True, order=True, slots=True)
 class LogEnd:
-    """The last log entry that a folder holds; of two folders the greater one knows more."""
+    """The position of the last log entry in a data directory. A greater value means a more up-to-date log."""
 
     term: int
     index: int
 
 
 def read_folder(data_dir: Path, machine: StateMachine) -> LogEnd:
-    """Bring an empty state machine to where the log of this data directory ends.
+    """Load the checkpoint and the whole log of a data directory into an empty state machine.
 
-    Raise `ConfigError` while its master runs, `NotFound` when there is none, `StorageCorrupt` when it is damaged.
+    Raise `ConfigError` if its master is running, `NotFound` if it has no log, and `StorageCorrupt` if it is damaged.
     """
-    folder = data_dir / "raft"
-    if not (folder / "log").is_dir():
+    directory = data_dir / "raft"
+    if not (directory / "log").is_dir():
         raise NotFound(f"{data_dir} is not the data directory of a master: it has no raft/log")
     try:
-        with _locked(folder):
-            replay = _read_log(folder / "log")
-            return _replay(folder / "checkpoints", replay, machine)
+        with _locked(directory):
+            replay = _read_log(directory / "log")
+            return _replay(directory / "checkpoints", replay, machine)
     except OSError as error:
         if isinstance(error, DfsError):
             raise
-        raise disk_error(error, folder, "reading the state") from error
+        raise disk_error(error, directory, "reading the state") from error
 
 
 @contextlib.contextmanager
-def _locked(folder: Path) -> Iterator[None]:
-    """Keep the folder's master from starting; a copy may lack the lock's file."""
-    if not (folder / "lock").exists():
+def _locked(directory: Path) -> Iterator[None]:
+    """Prevent the master from starting while its directory is read. A copied directory may lack the lock file."""
+    if not (directory / "lock").exists():
         yield
         return
-    fd = os.open(folder / "lock", os.O_RDONLY)
+    fd = os.open(directory / "lock", os.O_RDONLY)
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
         yield
     except BlockingIOError:
-        raise ConfigError(f"{folder} is in use: stop its master first") from None
+        raise ConfigError(f"{directory} is in use: stop its master first") from None
     finally:
         os.close(fd)
 
 
-def _read_log(folder: Path) -> Replay:
-    contents = [(path, path.read_bytes()) for path in sorted(folder.glob(SEGMENT_GLOB))]
+def _read_log(directory: Path) -> Replay:
+    contents = [(path, path.read_bytes()) for path in sorted(directory.glob(SEGMENT_GLOB))]
     heads = [parse_head(data) for _, data in contents]
     replay = Replay()
     for (path, data), head, following in zip_longest(contents, heads, heads[1:]):
         if head is None or (following is not None and following.number != head.number + 1):
             raise StorageCorrupt(
-                f"the Raft journal is damaged: {path} has no readable head, or the next one is missing"
+                f"the Raft journal is damaged: {path} has no valid header, or the next segment is missing"
             )
         replay.read_segment(data, head, None if following is None else following.previous_end, str(path))
     return replay
@@ -89,9 +88,7 @@ def _replay(checkpoints: Path, replay: Replay, machine: StateMachine) -> LogEnd:
         if index <= end.index:
             continue
         if index != end.index + 1:
-            raise StorageCorrupt(
-                f"the log in {checkpoints.parent} misses the entries from {end.index + 1} to {index - 1}"
-            )
+            raise StorageCorrupt(f"the log in {checkpoints.parent} is missing entries {end.index + 1} to {index - 1}")
         apply_entry(machine, command, index)
         end = LogEnd(term, index)
     return end

@@ -1,12 +1,15 @@
-"""The durable Raft log of one master: append-only segments, written and fdatasynced in groups.
+"""The durable Raft log of one master: append-only segment files with group commit.
 
-Nothing is rewritten in place. A write batch is a MARK, the records of one loop turn and one fdatasync. Every start
-begins a new segment whose HEAD says where the previous one ends, so that a torn tail is cut without touching it.
-All methods but the end of `close` belong to the loop thread; the writer thread talks back through `post`. While the
-disk is quick enough for the owner the loop thread writes a batch itself: to hand it over and to hear of it costs more
-than all the rest (docs/internals/masters.md).
-A failed write or sync is final: `on_failure` is called once, nothing becomes durable any more, and the owner must stop
-(fsync may not be asked twice).
+Records are never modified in place. A write batch consists of a MARK record, the records of one event loop iteration
+and one fdatasync. Each start creates a new segment whose HEAD record holds the end offset of the previous segment, so a
+torn tail is discarded without being rewritten.
+
+All methods run on the event loop thread, except the last part of `close`. The writer thread reports results through
+`post`. While fdatasync is fast, the event loop thread writes small batches itself, because the handoff to a thread
+would cost more than the write (docs/internals/masters.md).
+
+A failed write or fsync is fatal, since a retried fsync can report success for lost data. `on_failure` is called once,
+no further record becomes durable, and the owner must stop.
 """
 
 from __future__ import annotations
@@ -28,23 +31,23 @@ from dfs.errors import DfsError, DiskFailed, DiskFull, InternalError, StorageCor
 from dfs.log import get_logger
 from dfs.metrics import Times
 from dfs.raft import records
-from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, NOTED, WAY_OUT, Entry, Kind, LogSums, encode_record
+from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, NOTED, RECOVERY_ADVICE, Entry, Kind, LogSums, encode_record
 
-SEGMENT_SIZE = 8 * 1024 * 1024  # bytes; prepared ahead and zero-filled, so that a fdatasync needs no metadata
-_FILL_SIZE = 256 * 1024  # bytes zero-filled per step: a larger sync would hold up the journal's own
-_FIRST_BATCH_ROOM = 4096  # bytes; a segment this empty takes a batch of any size
-SLICE_ENTRIES_MAX = 512  # a slice of the log: what the engine sends in one message or applies in one turn
-SLICE_SIZE_MAX = 512 * 1024  # bytes of commands in a slice of three or more
-_SETTLE_S = 1.0  # after a batch its MARK is written at the latest, if no other batch has brought it
-QUICK_S = 0.001  # a disk that syncs in less, on average, is not worth another thread, whoever waits meanwhile
-QUICK_SIZE_MAX = 64 * 1024  # bytes of a batch that the loop thread may write
-_PACE_SHARE = 16  # of the average each new sync makes up one part: the last few dozen decide
-_PACE_AT_START_S = 0.1  # nothing is known: some dozens of quick syncs have to prove it
+SEGMENT_SIZE = 8 * 1024 * 1024  # bytes; preallocated and zero-filled, so that fdatasync need not write metadata
+_FILL_SIZE = 256 * 1024  # bytes zero-filled per fdatasync; a larger step would delay the journal's own fdatasync
+_FIRST_BATCH_ROOM = 4096  # bytes; a segment that holds no more than this accepts a batch of any size
+SLICE_ENTRIES_MAX = 512  # entries that the engine sends in one message or applies in one tick
+SLICE_SIZE_MAX = 512 * 1024  # bytes of commands in a slice of three or more entries
+_MARK_DELAY_S = 1.0  # idle time after which the last batch gets a MARK of its own
+INLINE_SYNC_S = 0.001  # below this average fdatasync latency, the event loop thread always writes small batches itself
+INLINE_SIZE_MAX = 64 * 1024  # largest batch, in bytes, that the event loop thread writes
+_LATENCY_WINDOW = 16  # each fdatasync has a weight of 1/16 in the moving average of the latency
+_INITIAL_LATENCY_S = 0.1  # pessimistic initial average: a disk counts as fast only after a few dozen fast syncs
 _SPARE = "next.tmp"
-SPARE_THREAD: Final = "raft-journal-spare"  # prepares the segment after this one
+SPARE_THREAD: Final = "raft-journal-spare"  # name of the thread that preallocates the next segment
 
-SYNCS: Final = Times()  # a synced write of this process's journal
-CHECKPOINTS: Final = Times()  # a checkpoint, from the fork to its name on the disk
+SYNCS: Final = Times()  # latency of each journal write with its fdatasync
+CHECKPOINTS: Final = Times()  # duration of each checkpoint, from the fork until the file is published
 _log = get_logger(__name__)
 Post = Callable[..., object]  # loop.call_soon_threadsafe
 
@@ -55,7 +58,7 @@ class _Batch(msgspec.Struct, frozen=True, gc=False):
     last_index: int
     epoch: int
     vote: tuple[int, str | None]
-    sum: tuple[int, int]  # start of the log's running checksum, and its value at `last_index`
+    sum: tuple[int, int]  # start index of the running log checksum, and its value at `last_index`
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,39 +67,39 @@ class _Release:
 
 
 @dataclass(frozen=True, slots=True)
-class _Settle:
-    """The loop thread has written a batch: its MARK is due in a while."""
+class _MarkDue:
+    """Notice to the writer thread that the event loop thread wrote a batch, which will need a MARK."""
 
 
-def sync_directory(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+def sync_directory(directory: Path) -> None:
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
     finally:
         os.close(fd)
 
 
-def sync_files(folder: Path) -> None:
-    """Bring all files of a folder to the disk: what another program copied there may be in memory alone."""
-    for path in folder.glob("*"):
+def sync_files(directory: Path) -> None:
+    """Fsync a directory and its files, which may exist only in the page cache if they were just copied there."""
+    for path in directory.glob("*"):
         fd = os.open(path, os.O_RDONLY)
         try:
             os.fsync(fd)
         finally:
             os.close(fd)
-    sync_directory(folder)
+    sync_directory(directory)
 
 
-def make_folder(folder: Path) -> None:
-    """Make a folder and its missing parents, private, and so that their names survive a power cut, too."""
-    missing = [path for path in (folder, *folder.parents) if not path.exists()]
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+def make_directory(directory: Path) -> None:
+    """Create a directory with mode 0700 and any missing parents, and fsync the new directory entries."""
+    missing = [path for path in (directory, *directory.parents) if not path.exists()]
+    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     for path in missing:
         sync_directory(path.parent)
 
 
 def replace_file(path: Path, data: bytes, *, fsync: bool) -> None:
-    """Write a small file anew: whatever happens, it is the old one or the new one."""
+    """Replace a small file atomically: after a crash it has either the old or the new content."""
     draft = path.parent / f"{path.name}.tmp"
     with draft.open("wb") as file:
         file.write(data)
@@ -116,23 +119,23 @@ def write_all(fd: int, data: bytes, offset: int) -> None:
         view = view[written:]
 
 
-def disk_error(error: OSError, folder: Path, doing: str) -> DfsError:
-    """Translate an `OSError` of the master's own disk."""
+def disk_error(error: OSError, directory: Path, doing: str) -> DfsError:
+    """Convert an `OSError` from the master's disk to `DiskFull` or `DiskFailed`."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return DiskFull(f"{doing} in {folder} failed: the disk is full; free space there and start this master again")
-    return DiskFailed(f"{doing} in {folder} failed: {error.strerror}; check the disk, then start this master again")
+        return DiskFull(f"{doing} in {directory} failed: the disk is full; free space there and restart this master")
+    return DiskFailed(f"{doing} in {directory} failed: {error.strerror}; check the disk, then restart this master")
 
 
 class Journal:
-    """The log entries, the term and the vote of one master. Opening replays what is on disk.
+    """The log entries, term and vote of one master. The constructor replays the segments on disk.
 
-    `sequence` counts records made, `durable` is the last of them on disk, `vote_sequence` the last VOTE record.
-    `durable_index` is the last log index on disk. `committed` is the owner's commit index; at the start, one that is
-    known from the disk.
+    Records have sequence numbers: `sequence` is the last record created, `durable` the last record on disk, and
+    `vote_sequence` the last VOTE record. `durable_index` is the last log index on disk. `committed` is the owner's
+    commit index; at startup it is the highest commit index found on disk.
     """
 
-    def __init__(self, folder: Path, *, name: str, fsync: bool = True, segment_size: int = SEGMENT_SIZE) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, name: str, fsync: bool = True, segment_size: int = SEGMENT_SIZE) -> None:
+        self.directory = directory
         self.entries: list[Entry] = []
         self.term = 0
         self.vote: str | None = None
@@ -140,24 +143,26 @@ class Journal:
         self.durable_index = self.committed = 0
         self.sums = LogSums()
         self.format = FORMAT_FIRST
-        self.appended_size = 0  # bytes of commands appended, those read at start included
-        self.patience_s = QUICK_S  # what a sync may take, on average, for the loop thread to do it
+        self.appended_size = 0  # bytes of commands appended, including those replayed at startup
+        self.inline_sync_s = (
+            INLINE_SYNC_S  # the event loop thread writes while the average fdatasync latency is below this
+        )
         self._name = name
         self._fsync = fsync
         self._segment_size = segment_size
         self._salt = int.from_bytes(os.urandom(4), "little")
-        self._epoch = 0  # changes when indexes are reused: a batch of an older epoch proves nothing about an index
+        self._epoch = 0  # incremented when log indexes are reused; an older batch must not advance `durable_index`
         self._buffer: list[bytes] = []
         self._is_writing = False
         self._is_stopped = False
         self._failure: DfsError | None = None
-        self._queue: queue.SimpleQueue[_Batch | _Release | _Settle | None] = queue.SimpleQueue()
-        self._disk = threading.Lock()  # held by the thread that writes; the loop thread never waits for it
-        self._is_disk_broken = False  # under the lock: a write or a sync has failed
-        self._pace_s = _PACE_AT_START_S  # of a sync, on average
+        self._queue: queue.SimpleQueue[_Batch | _Release | _MarkDue | None] = queue.SimpleQueue()
+        self._disk = threading.Lock()  # held by the writing thread; the event loop thread never blocks on it
+        self._is_disk_broken = False  # a write or fsync has failed; protected by the lock
+        self._sync_latency_s = _INITIAL_LATENCY_S  # moving average of the fdatasync latency
         self._writer: threading.Thread | None = None
         self._preparer: threading.Thread | None = None
-        self._closed_segments: list[tuple[int, int]] = []  # number, last log index at its end
+        self._closed_segments: list[tuple[int, int]] = []  # (segment number, last log index in it)
         self._written_last = 0
         self._written_vote: tuple[int, str | None] = (0, None)
         self._written_sum = (0, 0)
@@ -170,29 +175,30 @@ class Journal:
         self._on_durable: Callable[[], None] = lambda: None
         self._on_failure: Callable[[DfsError], None] = lambda _: None
         try:
-            make_folder(folder)
-            self.is_reset = False  # whether what was read ends where a checkpoint took the place of all entries
+            make_directory(directory)
+            self.is_reset = False  # the replayed log is empty because a checkpoint replaced all entries
             previous_end = self._load()
             self._roll(self._closed_segments[-1][0] + 1 if self._closed_segments else 1, previous_end)
         except OSError as error:
-            raise disk_error(error, folder, "opening the Raft journal") from error
+            raise disk_error(error, directory, "opening the Raft journal") from error
 
     # --- opening ----------------------------------------------------------------------------------
 
     def _path(self, number: int) -> Path:
-        return self.folder / f"{number:016d}.seg"
+        return self.directory / f"{number:016d}.seg"
 
     def _load(self) -> int:
-        """Replay all segments; return the end of the last one."""
-        numbers = sorted(int(path.stem) for path in self.folder.glob(records.SEGMENT_GLOB))
+        """Replay all segments and return the end offset of the last one."""
+        numbers = sorted(int(path.stem) for path in self.directory.glob(records.SEGMENT_GLOB))
         heads = [self._load_head(number) for number in numbers]
         self.format = max((head.version for head in heads), default=FORMAT_FIRST)
-        self._notes = {number: note for number, note in records.read_notes(self.folder).items() if number in numbers}
+        self._notes = {number: note for number, note in records.read_notes(self.directory).items() if number in numbers}
         replay, end = records.Replay(), 0
         for position, (number, head) in enumerate(zip(numbers, heads, strict=True)):
             if position and number != numbers[position - 1] + 1:
                 raise StorageCorrupt(
-                    f"the Raft journal in {self.folder} misses segment {numbers[position - 1] + 1}; {WAY_OUT}"
+                    f"segment {numbers[position - 1] + 1} of the Raft journal in {self.directory} is missing; "
+                    f"{RECOVERY_ADVICE}"
                 )
             is_newest = position + 1 == len(numbers)
             limit = None if is_newest else heads[position + 1].previous_end
@@ -203,19 +209,22 @@ class Journal:
             if is_newest:
                 self._adopt_tail(path, data, replay.marked, end)
         self.entries, self.vote = replay.entries, replay.vote
-        self.is_reset = replay.is_begun_anew and not replay.entries
+        self.is_reset = replay.was_emptied and not replay.entries
         self.term = replay.term
         if self.entries and self.entries[-1][2] > self.term:
-            raise StorageCorrupt(f"the Raft journal in {self.folder} ends in a term after its own; {WAY_OUT}")
+            raise StorageCorrupt(
+                f"the last entry of the Raft journal in {self.directory} has a higher term than the journal; "
+                f"{RECOVERY_ADVICE}"
+            )
         self.committed = min(replay.committed, self.last_index)
         self._written_vote = (self.term, self.vote)
-        self._sum_up(None if replay.is_begun_anew or not numbers else self._notes.get(numbers[0]))
+        self._restore_checksums(None if replay.was_emptied or not numbers else self._notes.get(numbers[0]))
         self.appended_size = sum(len(entry[0]) for entry in self.entries)
         self.durable_index = self._written_last = self.last_index
         return end
 
-    def _sum_up(self, before: records.SegmentNote | None) -> None:
-        """Add up the log that was read; `before` tells the sum of what was released."""
+    def _restore_checksums(self, before: records.SegmentNote | None) -> None:
+        """Recompute the running checksum of the replayed log; `before` holds the checksum of deleted segments."""
         if before is not None and before.sum_start and before.last_index + 1 == self.first_index:
             self.sums.adopt(before.sum_start, before.last_index, before.sum, self.entries)
         else:
@@ -228,11 +237,11 @@ class Journal:
         with path.open("rb") as file:
             head = records.parse_head(file.read(4096))
         if head is None or head.number != number:
-            raise StorageCorrupt(f"the Raft journal is damaged: {path} has no readable head; {WAY_OUT}")
+            raise StorageCorrupt(f"the Raft journal is damaged: {path} has no valid header; {RECOVERY_ADVICE}")
         if not FORMAT_FIRST <= head.version <= FORMAT_NEWEST:
             raise StorageCorrupt(
-                f"{path} has journal format {head.version}, {FORMAT_NEWEST} is the newest that is read here; upgrade "
-                "this master"
+                f"{path} has journal format {head.version}, but this version supports formats up to {FORMAT_NEWEST}; "
+                "upgrade this master"
             )
         if head.node != self._name:
             raise StorageCorrupt(
@@ -241,10 +250,10 @@ class Journal:
         return head
 
     def _adopt_tail(self, path: Path, data: bytes, marked: int, end: int) -> None:
-        """Make what was read durable (a killed process leaves it in the page cache only) and tell of a torn tail.
+        """Make the replayed tail durable, and log a warning if it is torn.
 
-        What no MARK vouches for is written again: after a failed sync the kernel calls pages clean that never reached
-        the disk, and a sync alone would believe it.
+        A killed process may have left the tail in the page cache only. Everything after the last MARK is rewritten,
+        because after a failed fsync the kernel marks pages clean that never reached the disk.
         """
         if data.count(0, end) != len(data) - end:
             _log.warning("journal_tail_cut", file=str(path), offset=end)
@@ -271,12 +280,12 @@ class Journal:
         return self.entries[-1][2] if self.entries else 0
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at a log index, `None` when it is not held."""
+        """Return the term of the entry at a log index, or `None` if that entry is not in memory."""
         position = index - self.first_index
         return self.entries[position][2] if 0 <= position < len(self.entries) else None
 
     def slice(self, start: int, stop: int | None) -> list[Entry]:
-        """Return entries by position, as many as the limits of a slice allow; a last two always."""
+        """Return entries by list position, up to the slice limits. A range of one or two is never shortened."""
         stop = len(self.entries) if stop is None else stop
         found = self.entries[start : min(stop, start + SLICE_ENTRIES_MAX)]
         if len(found) <= 2:  # a checkpoint needs two entries, whatever their size
@@ -297,7 +306,7 @@ class Journal:
         self._put(Kind.ENTRY, index, term, command)
 
     def truncate_from(self, position: int) -> None:
-        """Drop the entries from `position` on (they conflict with the leader's)."""
+        """Remove the entries from list position `position` on, because they conflict with the leader's log."""
         if position < len(self.entries):
             index = self.entries[position][1]
             del self.entries[position:]
@@ -306,7 +315,7 @@ class Journal:
             self._put(Kind.TRUNCATE, index, 0)
 
     def reset(self) -> None:
-        """Drop all entries (a checkpoint replaces them)."""
+        """Remove all entries, because a checkpoint replaces them."""
         self.entries = []
         self.sums.reset()
         self.durable_index = 0
@@ -314,13 +323,13 @@ class Journal:
         self._put(Kind.RESET, 0, 0)
 
     def forget(self, count: int) -> None:
-        """Drop the first `count` entries from memory; the disk keeps them until `release`."""
+        """Drop the first `count` entries from memory. They stay on disk until `release`."""
         if count > 0:
             del self.entries[:count]
             self.sums.forget_before(self.first_index)
 
     def release(self, index: int) -> None:
-        """Delete the segments that hold no entry at or after a log index."""
+        """Delete the segments whose entries are all below a log index."""
         self._queue.put(_Release(index))
 
     def set_vote(self, term: int, vote: str | None) -> None:
@@ -330,14 +339,14 @@ class Journal:
             self.vote_sequence = self.sequence
 
     def raise_format(self) -> None:
-        """Begin a segment that older programs refuse, now: they do not understand what the log holds."""
+        """Start a format 2 segment, so that versions that cannot interpret the log refuse to open it."""
         if self.format != FORMAT_NEWEST:
             self.format = FORMAT_NEWEST
             self._put(Kind.VOTE, self.term, 0, (self.vote or "").encode())
 
     @property
     def refuses_first_level(self) -> bool:
-        """Whether such a segment is on the disk."""
+        """Whether a format 2 segment is on disk."""
         return self._written_format == FORMAT_NEWEST
 
     def _put(self, kind: Kind, a: int, b: int, payload: bytes = b"") -> None:
@@ -347,42 +356,45 @@ class Journal:
     # --- group commit ----------------------------------------------------------------------------------
 
     def attach(self, post: Post, on_durable: Callable[[], None], on_failure: Callable[[DfsError], None]) -> None:
-        """Start the writer thread; the callbacks are run through `post`."""
+        """Start the writer thread. The callbacks are scheduled through `post`."""
         self._post, self._on_durable, self._on_failure = post, on_durable, on_failure
         writer = threading.Thread(target=self._write_forever, name="raft-journal", daemon=True)
         writer.start()
         self._writer = writer
 
     def flush(self) -> bool:
-        """Let the buffered records become durable: here and now when the disk is quick (`on_durable` is called, and
-        True returned), else by the writer; when that is busy they go with its next batch."""
+        """Write and fsync the buffered records.
+
+        Return True if that was done inline, in which case the callback has run. Otherwise the writer thread gets the
+        records, immediately or with its next batch.
+        """
         if self._buffer and not (self._is_writing or self._is_stopped) and self._failure is None:
             batch = self._take_buffer()
-            if self._write_here(batch):
+            if self._write_inline(batch):
                 return True
             self._is_writing = True
             self._queue.put(batch)
         return False
 
     @property
-    def is_quick(self) -> bool:
-        """Whether the disk takes so little time that `flush` may do it all."""
-        return self._pace_s < self.patience_s
+    def is_disk_fast(self) -> bool:
+        """Whether fdatasync is fast enough for `flush` to write inline."""
+        return self._sync_latency_s < self.inline_sync_s
 
     @property
     def has_waiting(self) -> bool:
-        """Whether there are records for `flush` to hand on."""
+        """Whether any buffered records await `flush`."""
         return bool(self._buffer)
 
-    def _write_here(self, batch: _Batch) -> bool:
-        """Write a small batch in this thread; return False when it is the writer's business."""
-        if not self.is_quick or len(batch.data) > QUICK_SIZE_MAX or not self._disk.acquire(blocking=False):
+    def _write_inline(self, batch: _Batch) -> bool:
+        """Write a small batch on this thread; return False if the writer thread must write it."""
+        if not self.is_disk_fast or len(batch.data) > INLINE_SIZE_MAX or not self._disk.acquire(blocking=False):
             return False
         try:
             is_full = self._offset + len(batch.data) > self._segment_size
             if self._is_disk_broken or is_full or self._written_format != self.format:
                 return False
-            was_settled = not self._needs_mark
+            was_marked = not self._needs_mark
             self._write_batch(batch)
         except OSError as error:
             self._is_disk_broken = True
@@ -390,8 +402,8 @@ class Journal:
             return True
         finally:
             self._disk.release()
-        if was_settled:
-            self._queue.put(_Settle())
+        if was_marked:
+            self._queue.put(_MarkDue())
         self._written(batch)
         return True
 
@@ -403,7 +415,7 @@ class Journal:
         return _Batch(data, self.sequence, last, self._epoch, (self.term, self.vote), summed)
 
     def stop(self) -> None:
-        """Hand what is buffered to the writer, as its last batch; nothing may be appended afterwards."""
+        """Pass the buffered records to the writer thread as its last batch. Nothing may be appended afterwards."""
         if self._is_stopped:
             return
         self._is_stopped = True
@@ -414,7 +426,7 @@ class Journal:
             self._queue.put(None)
 
     def close(self) -> None:
-        """Stop, and wait for the writer's end: after a `stop` by the loop thread any other one may do that."""
+        """Stop and join the threads. Any thread may call this once the event loop thread has called `stop`."""
         self.stop()
         writer, self._writer = self._writer, None
         if writer is not None:
@@ -446,21 +458,21 @@ class Journal:
                 pass
         except OSError as error:
             self._report(self._failed, self._disk_error(error))
-        except Exception as error:  # noqa: BLE001 - a thread root: a master whose journal has ended must not lead on
-            _log.exception("journal_writer_failed", folder=str(self.folder))
-            self._report(self._failed, InternalError(f"the writer of the Raft journal met a bug: {error!r}; report it"))
+        except Exception as error:  # noqa: BLE001 - thread entry point: a master without a journal writer must stop
+            _log.exception("journal_writer_failed", folder=str(self.directory))
+            self._report(self._failed, InternalError(f"the Raft journal writer raised {error!r}; report this bug"))
 
     def _disk_error(self, error: OSError) -> DfsError:
-        return disk_error(error, self.folder, "writing the Raft journal")
+        return disk_error(error, self.directory, "writing the Raft journal")
 
     def _write_next(self) -> bool:
         try:
-            job = self._queue.get(timeout=_SETTLE_S if self._needs_mark else None)
+            job = self._queue.get(timeout=_MARK_DELAY_S if self._needs_mark else None)
             is_mark_due = job is None
         except queue.Empty:
-            job, is_mark_due = _Settle(), True
-        if isinstance(job, _Settle) and not is_mark_due:
-            return True  # the wait for its moment begins; the disk stays the loop's meanwhile
+            job, is_mark_due = _MarkDue(), True
+        if isinstance(job, _MarkDue) and not is_mark_due:
+            return True  # start the MARK timeout without taking the disk lock
         with self._disk:
             try:
                 if is_mark_due and self._needs_mark:
@@ -477,7 +489,7 @@ class Journal:
         return job is not None
 
     def _report(self, callback: Callable[..., None], argument: object) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed: nobody is left to hear it
+        with contextlib.suppress(RuntimeError):  # the event loop is closed
             self._post(callback, argument)
 
     def _write_batch(self, batch: _Batch) -> None:
@@ -497,8 +509,8 @@ class Journal:
         self._needs_mark = False
 
     def _mark(self) -> bytes:
-        """Return the record that vouches for what is on disk already: what comes with it may be torn."""
-        committed = self.committed  # read first: entries that replace others are committed after `durable_index` fell
+        """Return a MARK record for the data that is already on disk; the batch written with it may still be torn."""
+        committed = self.committed  # read first: a truncation lowers `durable_index` before new entries are committed
         return encode_record(Kind.MARK, self._synced_offset, min(committed, self.durable_index), salt=self._salt)
 
     def _append(self, data: bytes) -> None:
@@ -508,16 +520,16 @@ class Journal:
         if self._fsync:
             os.fdatasync(self._fd)
         took_s = time.perf_counter() - begun_s
-        self._pace_s += (took_s - self._pace_s) / _PACE_SHARE
+        self._sync_latency_s += (took_s - self._sync_latency_s) / _LATENCY_WINDOW
         SYNCS.observe(took_s)
         self._synced_offset = self._offset
 
     def _roll(self, number: int, previous_end: int) -> None:
-        """Begin segment `number`: its head is on disk before its name is, and only then the old tail is given back."""
+        """Start segment `number`: fsync its header, rename it into place, then truncate the previous segment."""
         preparer, self._preparer = self._preparer, None
         if preparer is not None:
             preparer.join()
-        spare = self.folder / _SPARE
+        spare = self.directory / _SPARE
         if preparer is None or not spare.exists():
             self._fill_spare()
         version, (term, vote) = self.format, self._written_vote
@@ -531,7 +543,7 @@ class Journal:
             self._note(number, spare)
             spare.rename(self._path(number))
             if self._fsync:
-                sync_directory(self.folder)
+                sync_directory(self.directory)
         except OSError:
             os.close(fd)
             raise
@@ -542,31 +554,31 @@ class Journal:
         preparer = threading.Thread(target=self._prepare, name=SPARE_THREAD, daemon=True)
         try:
             preparer.start()
-        except RuntimeError as error:  # the system has no thread for us: the next roll prepares its segment itself
-            _log.warning("journal_spare_failed", folder=str(self.folder), error=str(error))
+        except RuntimeError as error:  # no thread available: the next roll preallocates its segment inline
+            _log.warning("journal_spare_failed", folder=str(self.directory), error=str(error))
         else:
             self._preparer = preparer
 
     def _note(self, number: int, spare: Path) -> None:
-        """Note a segment before it has its name (dfs.raft.records)."""
+        """Record a segment's file handle in segments.json before the segment is renamed (see dfs.raft.records)."""
         (start, value), last = self._written_sum, self._written_last
         note = records.SegmentNote(
             number=number, handle=records.handle_of(spare), sum_start=start, last_index=last, sum=value
         )
         known = {closed for closed, _ in self._closed_segments}
         self._notes = {one: kept for one, kept in self._notes.items() if one in known} | {number: note}
-        replace_file(self.folder / records.NOTES, records.encode_notes(self._notes), fsync=self._fsync)
+        replace_file(self.directory / records.NOTES, records.encode_notes(self._notes), fsync=self._fsync)
 
     def _prepare(self) -> None:
         try:
             self._fill_spare()
-        except OSError as error:  # not yet fatal: the current segment has room, the next roll tries again
-            _log.warning("journal_spare_failed", folder=str(self.folder), error=str(error))
+        except OSError as error:  # not fatal yet: the current segment has room, and the next roll retries
+            _log.warning("journal_spare_failed", folder=str(self.directory), error=str(error))
             with contextlib.suppress(OSError):
-                (self.folder / _SPARE).unlink()
+                (self.directory / _SPARE).unlink()
 
     def _fill_spare(self) -> None:
-        fd = os.open(self.folder / _SPARE, os.O_CREAT | os.O_RDWR | os.O_TRUNC, 0o600)
+        fd = os.open(self.directory / _SPARE, os.O_CREAT | os.O_RDWR | os.O_TRUNC, 0o600)
         try:
             for offset in range(0, self._segment_size, _FILL_SIZE):
                 write_all(fd, bytes(min(_FILL_SIZE, self._segment_size - offset)), offset)
@@ -581,4 +593,4 @@ class Journal:
         while self._closed_segments and self._closed_segments[0][1] < index:
             self._path(self._closed_segments.pop(0)[0]).unlink()
             if self._fsync:
-                sync_directory(self.folder)  # one by one: a power cut must leave no hole in the numbers
+                sync_directory(self.directory)  # after each unlink, so that a power loss leaves no gap in the numbers

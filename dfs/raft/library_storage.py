@@ -1,6 +1,6 @@
-"""The journal and the checkpoints of a master under the names that the Raft library calls."""
+"""Adapters that present the dfs journal and checkpoints through pysyncobj's storage interfaces."""
 
-# ruff: noqa: N802 - the names are the library's
+# ruff: noqa: N802 - the library dictates these names
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _log = get_logger(__name__)
 
 
 class LibraryJournal:
-    """The journal under the names that the library calls."""
+    """pysyncobj's Journal interface, backed by the dfs journal."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -41,23 +41,23 @@ class LibraryJournal:
         return self._journal.vote
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """Let the next batch keep it: Raft does not need that, but it shows when history has parted."""
+        """Store the commit index with the next batch. Raft does not require it, but it helps detect divergence."""
         self._journal.committed = index
 
     def getRaftCommitIndex(self) -> int:
         return max(1, self._journal.committed)
 
     def onOneSecondTimer(self) -> None:
-        """Do nothing: all is written by its batch."""
+        """Do nothing: batches write all state."""
 
 
 class LibraryCheckpoints:
-    """The library's Serializer interface on our checkpoints."""
+    """pysyncobj's Serializer interface, backed by dfs checkpoints."""
 
-    def __init__(self, engine: Engine, folder: CheckpointFolder) -> None:
-        self.folder = folder
-        self.writer = checkpoint.CheckpointWriter(folder)
-        self.receiver = checkpoint.CheckpointReceiver(folder)
+    def __init__(self, engine: Engine, directory: CheckpointFolder) -> None:
+        self.directory = directory
+        self.writer = checkpoint.CheckpointWriter(directory)
+        self.receiver = checkpoint.CheckpointReceiver(directory)
         self._engine = engine
         self._senders: dict[str, checkpoint.CheckpointSender] = {}
 
@@ -68,27 +68,27 @@ class LibraryCheckpoints:
         else:
             state = WRITTEN if done else FAILED
             self._engine.checkpoint_done(self.writer.index, is_good=done)
-        return state, self.writer.index - 1  # the library names a checkpoint by the entry before its last
+        return state, self.writer.index - 1  # the library identifies a checkpoint by its second-to-last entry
 
     def serialize(self, data: tuple[None, Any, Any, Any], _index: int) -> None:
         _, last, previous, _ = data
         self._engine.checkpoint_begun(last[1])
         try:
             self.writer.start(CheckpointHead(previous, last), self._engine.machine.dump)
-        except OSError as error:  # no memory for a child: the log goes on, it only grows
+        except OSError as error:  # fork failed: the master keeps running, but cannot compact its log
             _log.error("checkpoint_failed", index=last[1], why=str(error))
             self._engine.checkpoint_done(last[1], is_good=False)
 
     def getTransmissionData(self, node: Any) -> tuple[CheckpointPiece, bool, bool] | None:
-        """Return the next piece for a follower; None when it must wait."""
+        """Return the next checkpoint piece for a follower, or None if it has to wait."""
         if self._engine.is_congested(node.id):
             return None
         sender = self._senders.get(node.id)
         if sender is None:
-            path = self.folder.newest()
+            path = self.directory.newest()
             if path is None:
                 return None
-            sender = self._senders[node.id] = checkpoint.CheckpointSender(path, self.folder.indexes()[-1])
+            sender = self._senders[node.id] = checkpoint.CheckpointSender(path, self.directory.indexes()[-1])
             _log.info("checkpoint_sending", peer=node.id, file=str(path))
         piece = sender.next_piece()
         if piece.is_last:
@@ -96,7 +96,7 @@ class LibraryCheckpoints:
         return piece, piece.offset == 0, piece.is_last
 
     def setTransmissionData(self, piece: CheckpointPiece) -> bool:
-        """Take a piece; the last one begins the installation. False: there is nothing for the library to load."""
+        """Store a piece; the last one starts the installation. Return False, so that the library loads nothing."""
         if not self._engine.is_installing:
             draft = self.receiver.take(piece)
             if draft is not None:

@@ -1,9 +1,9 @@
-"""The replicated log as the master uses it: commands go in; results, and reads that are proved current, come out.
+"""`RaftLog`, the master's interface to Raft: proposal batching and linearizable reads (ReadIndex).
 
-All proposals that come while an entry is on its way become the next one: the more come, the fewer messages and syncs
-each of them costs. A read waits for a round of messages shared with all other waiting reads. Every wait ends: with the
-result, or with the error that says whether the change may have happened. Whoever waits is told outside of the engine,
-in the step of the loop that knows it: a wait costs neither a task nor a turn of the loop.
+Proposals that arrive while an entry is in flight are batched into the next entry, so the cost in messages and fsyncs
+per command falls as load rises. All waiting reads share one ReadIndex round. Every operation completes, either with a
+result or with an error that says whether the change may have taken effect. Waiters are called outside the engine but in
+the same event loop callback, so an operation needs neither an asyncio task nor an extra loop iteration.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ from dfs.raft.replicated_log import CheckpointFile, LogStatus, StateMachine, Wai
 from dfs.raft.rounds import Round, StateAge
 from dfs.raft.wire import AgeQuery, AgeReply, ReadRound
 
-COMMAND_SIZE_MAX = 8 * 1024 * 1024 + 64 * 1024  # bytes; the largest message of a client in its envelope
-ENTRY_SIZE_GOAL = 256 * 1024  # bytes of commands after which the next log entry is begun
-ENTRY_COMMANDS_GOAL = 64  # that many commands, or so many bytes, need not wait for more
-PENDING_COMMANDS_MAX = 20_000  # proposals without a result
-PENDING_SIZE_MAX = 128 * 1024 * 1024  # bytes of commands without a result
-PENDING_READS_MAX = 100_000  # reads without an answer
-ASK_ALL_EVERY = 256  # rounds of reads: somebody else may be the faster one by now
-EXIT_STATUS = 70  # of a process that must not go on
+COMMAND_SIZE_MAX = 8 * 1024 * 1024 + 64 * 1024  # bytes; the largest client message plus its envelope
+ENTRY_SIZE_GOAL = 256 * 1024  # bytes of commands after which a new log entry is started
+ENTRY_COMMANDS_GOAL = 64  # a batch with this many commands, or ENTRY_SIZE_GOAL bytes, is proposed without waiting
+PENDING_COMMANDS_MAX = 20_000  # proposals awaiting a result
+PENDING_SIZE_MAX = 128 * 1024 * 1024  # bytes of commands awaiting a result
+PENDING_READS_MAX = 100_000  # reads awaiting a ReadIndex round
+ASK_ALL_EVERY = 256  # every nth ReadIndex round goes to all followers, to find the fastest ones again
+EXIT_STATUS = 70  # exit status after a fatal Raft failure
 _NEVER_S = float("inf")
 
 log = get_logger(__name__)
 
 
 def _exit_process(_error: DfsError) -> NoReturn:
-    """End the process at once: what is not on disk was not acknowledged."""
+    """Exit immediately. This is safe because nothing is acknowledged before it is on disk."""
     os._exit(EXIT_STATUS)
 
 
 class _Proposal:
-    """A command and who waits for its result."""
+    """A command and the waiter for its result."""
 
     __slots__ = ("command", "waiter")
 
@@ -55,7 +55,7 @@ class _Proposal:
 
 
 class _Wait:
-    """A waiter that a coroutine awaits; one that is cancelled gives it up."""
+    """A `Waiter` backed by a future. Cancelling the future cancels the waiter."""
 
     def __init__(self, deadline_s: float) -> None:
         self.deadline_s = deadline_s
@@ -73,7 +73,7 @@ class _Wait:
 
 
 class _AgeAsked:
-    """A follower that waits for a proof, with all reads; its question is answered when there is one."""
+    """A `Waiter` that answers a follower's `AgeQuery` when the next ReadIndex round succeeds."""
 
     deadline_s = _NEVER_S
     is_known = False
@@ -87,10 +87,10 @@ class _AgeAsked:
 
 
 class RaftLog:
-    """A `ReplicatedLog`, which tells what its methods promise, over the masters in `peers` (name to raft address).
+    """The Raft implementation of `ReplicatedLog`, which documents the methods. `peers` maps names to Raft addresses.
 
-    `on_failure` is called once when the node stopped for good; without it the process ends with `EXIT_STATUS`.
-    `node` is for those who examine it.
+    `on_failure` is called once if the node stops permanently; by default the process exits with `EXIT_STATUS`.
+    `node` is public for tests and diagnostics.
     """
 
     def __init__(
@@ -118,25 +118,25 @@ class RaftLog:
             on_failure=on_failure,
         )
         self._on_leadership = on_leadership
-        self._fresh: list[_Proposal] = []  # not yet given to the engine
-        self._fresh_size = 0  # bytes of their commands
+        self._queued: list[_Proposal] = []  # not yet passed to the engine
+        self._queued_size = 0  # bytes of their commands
         self._batch_delay = BatchDelay()
         self._batch_timer: asyncio.TimerHandle | None = None
-        self._proposals: dict[_Proposal, None] = {}  # given to the engine; a set in order
+        self._proposals: dict[_Proposal, None] = {}  # passed to the engine; an ordered set
         self._pending_size = 0
-        self._ended: list[tuple[Waiter, Any, DfsError | None]] = []  # not yet told: the engine is at work
+        self._ended: list[tuple[Waiter, Any, DfsError | None]] = []  # outcomes to deliver once the engine returns
         self._next_expiry_s = _NEVER_S
-        self._reads: list[Waiter] = []  # wait for the next round, or for the first entry of the own term
+        self._reads: list[Waiter] = []  # waiting for the next round, or for the first entry of this leader's term
         self._is_round_due = False
-        self._was_alone = False  # the last round began for one read
+        self._had_single_read = False  # the last round served a single read
         self._reads_in_round: list[Waiter] = []
         self._next_read_expiry_s = _NEVER_S
         self._leader_round = Round(len(peers) - 1)
-        self._prompt: tuple[str, ...] = ()  # who made up a majority when all were asked; empty: ask all
-        self._round_begun_s = 0.0  # of `boot_s`, as all ages
+        self._preferred: tuple[str, ...] = ()  # the quorum of the last round sent to all followers; empty: send to all
+        self._round_begun_s = 0.0  # on the `boot_s` clock, like all staleness times
         self._age = StateAge()
 
-    # --- life -----------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         await self.node.start()
@@ -145,7 +145,7 @@ class RaftLog:
         await self.node.close()
 
     def checkpoint(self) -> None:
-        """Begin a checkpoint now, unless one is being written."""
+        """Start a checkpoint, unless one is being written."""
         self.node.engine.checkpoint_soon()
         self.node.wake()
 
@@ -153,49 +153,49 @@ class RaftLog:
         return await self.node.write_checkpoint(timeout_s)
 
     def checkpoint_file(self, index: int | None = None) -> CheckpointFile | None:
-        return self.node.engine.checkpoints.folder.find(index) if self.node.is_open else None
+        return self.node.engine.checkpoints.directory.find(index) if self.node.is_open else None
 
     def transfer_leadership(self) -> bool:
-        """Ask the follower with the longest log to take over; return False when there is none or this one is behind."""
+        """Ask the follower with the longest log to take over; return False if no follower is fully caught up."""
         return self.node.ask_to_take_over()
 
     async def hand_over(self, target: str, timeout_s: float) -> None:
-        """Let `target` lead. New proposals wait meanwhile: the successor must have the whole log."""
+        """Transfer leadership to `target`. New proposals wait meanwhile, since the target needs the whole log."""
         if not self.is_leader:
             raise self._not_leader()
         await self.node.hand_over(target, timeout_s)
 
-    # --- what the node tells (dfs.raft.node.NodeUser) ------------------------------------------------
+    # --- callbacks from the node (dfs.raft.node.NodeUser) ---------------------------------------------------
 
     def turn_begins(self) -> None:
         if self._may_submit:
-            self._submit_fresh()
+            self._submit_queued()
 
     @property
     def _may_submit(self) -> bool:
-        """Whether what waits is to become an entry now: it is full, or none is on its way and nobody is waited for."""
-        count = len(self._fresh)
+        """Whether to propose the queued batch now: it is full, or nothing is in flight and no delay applies."""
+        count = len(self._queued)
         if not count:
             return False
-        is_full = self._fresh_size >= ENTRY_SIZE_GOAL or count >= ENTRY_COMMANDS_GOAL
+        is_full = self._queued_size >= ENTRY_SIZE_GOAL or count >= ENTRY_COMMANDS_GOAL
         if not is_full and not (self._batch_delay.is_enough(count) and self.node.engine.is_log_applied):
             return False
         return not self.node.is_handing_over
 
     def turn_ended(self) -> None:
         if self._ended:
-            self._tell()
-        if self.node.engine.is_log_applied and self._batch_delay.all_applied(len(self._fresh), time.monotonic()):
+            self._notify_waiters()
+        if self.node.engine.is_log_applied and self._batch_delay.all_applied(len(self._queued), time.monotonic()):
             self._batch_timer = self.node.loop.call_later(BATCH_WAIT_S, self._batch_waited)
         if self._may_submit:
-            self.node.go_on()  # what was under way has been decided in this turn: the next ones may go
+            self.node.schedule_turn()  # this turn completed the entry in flight, so the next batch can start
         self._round_soon()
 
     def _batch_waited(self) -> None:
         self._stop_batch_timer()
         self._batch_delay.waited()
         if self._may_submit:
-            self.node.go_on()
+            self.node.schedule_turn()
 
     def _stop_batch_timer(self) -> None:
         if self._batch_timer is not None:
@@ -207,8 +207,8 @@ class RaftLog:
         if self._reads_in_round and self.is_leader:
             round_due_s = now_s + self._round_begun_s + self.node.heartbeat_s - boot_s()
             if round_due_s <= now_s:
-                self._prompt = ()
-                self._begin_leader_round()  # unanswered so far: ask again, and all
+                self._preferred = ()
+                self._begin_leader_round()  # timed out: retry with all followers
                 round_due_s = now_s + self.node.heartbeat_s
         if self._next_expiry_s <= now_s:
             self._expire_proposals(now_s)
@@ -220,7 +220,7 @@ class RaftLog:
 
     def role_changed(self, old: int, new: int) -> None:
         self._leader_round.cancel()
-        self._prompt = ()
+        self._preferred = ()
         if old == LEADER:
             self._fail_waiting("leadership was lost")
         if LEADER in (old, new):
@@ -247,45 +247,45 @@ class RaftLog:
         size = len(command)
         if size > COMMAND_SIZE_MAX:
             raise LimitExceeded(f"a command of {size} bytes is over the limit of {COMMAND_SIZE_MAX}; split it")
-        count = len(self._fresh) + len(self._proposals)
+        count = len(self._queued) + len(self._proposals)
         if count >= PENDING_COMMANDS_MAX or self._pending_size + size > PENDING_SIZE_MAX:
-            raise Overloaded(f"master {self.node.name} has too many changes waiting; try again in a moment")
-        self._fresh.append(_Proposal(command, waiter))
-        self._fresh_size += size
+            raise Overloaded(f"master {self.node.name} has too many pending changes; try again in a moment")
+        self._queued.append(_Proposal(command, waiter))
+        self._queued_size += size
         self._pending_size += size
         self._next_expiry_s = min(self._next_expiry_s, waiter.deadline_s)
-        if not self.node.is_woken and self._may_submit:
-            self.node.go_on()
+        if not self.node.is_turn_scheduled and self._may_submit:
+            self.node.schedule_turn()
 
-    def _tell(self) -> None:
-        """Tell those whose wait has ended. Not from inside of the engine: they do what they like with it."""
+    def _notify_waiters(self) -> None:
+        """Deliver the queued outcomes. Never call this from inside the engine: waiters run arbitrary code."""
         ended, self._ended = self._ended, []
         for waiter, result, error in ended:
             try:
                 if not waiter.is_known:
                     waiter.ended(result, error)
-            except Exception:  # a bug, of one who waits: the others are told nevertheless
+            except Exception:  # a bug in one waiter must not affect the others
                 log.exception("waiter_failed")
 
-    def _tell_soon(self) -> None:
+    def _notify_soon(self) -> None:
         if self._ended:
-            self.node.loop.call_soon(self._tell)
+            self.node.loop.call_soon(self._notify_waiters)
 
-    def _take_fresh(self) -> list[_Proposal]:
-        fresh, self._fresh, self._fresh_size = self._fresh, [], 0
-        return fresh
+    def _take_queued(self) -> list[_Proposal]:
+        queued, self._queued, self._queued_size = self._queued, [], 0
+        return queued
 
-    def _submit_fresh(self) -> None:
-        fresh = self._take_fresh()
+    def _submit_queued(self) -> None:
+        queued = self._take_queued()
         if not self.node.engine.is_leader:
-            for proposal in fresh:
+            for proposal in queued:
                 self._finish(proposal, None, self._not_leader())
-            self._tell_soon()
+            self._notify_soon()
             return
         batch: list[_Proposal] = []
         size = 0
-        for proposal in fresh:
-            if proposal.waiter.is_known:  # its caller has given up: it never happens
+        for proposal in queued:
+            if proposal.waiter.is_known:  # cancelled or timed out: drop the command
                 self._pending_size -= len(proposal.command)
                 continue
             if size + len(proposal.command) > ENTRY_SIZE_GOAL and batch:
@@ -303,7 +303,7 @@ class RaftLog:
 
         def done(results: list[Any] | None, reason: int) -> None:
             if batch[0] not in self._proposals:
-                return  # all have been told already that leadership was lost
+                return  # the batch has already failed, because leadership was lost
             for proposal in batch:
                 self._proposals.pop(proposal, None)
             self._batch_delay.decided(len(batch))
@@ -322,33 +322,33 @@ class RaftLog:
         self._ended.append((proposal.waiter, result, error))
 
     def _expire_proposals(self, now: float) -> None:
-        """End the waits whose time is over. What is in the log stays there: it may still be committed."""
+        """Fail the proposals that have timed out. Those already in the log may still be committed."""
         self._next_expiry_s = _NEVER_S
-        for proposal in (*self._proposals, *self._fresh):
+        for proposal in (*self._proposals, *self._queued):
             waiter = proposal.waiter
             if waiter.is_known:
                 continue
             if waiter.deadline_s <= now:
-                error = OutcomeUnknown("no majority of the masters confirmed the change in time; check that they run")
+                error = OutcomeUnknown("no quorum of masters confirmed the change in time; check that they are running")
                 self._ended.append((waiter, None, error))
             else:
                 self._next_expiry_s = min(self._next_expiry_s, waiter.deadline_s)
-        self._tell()
+        self._notify_waiters()
 
     def _fail_waiting(self, why: str) -> None:
-        """End every wait: fresh proposals did not happen, the others may yet."""
+        """Fail all waiters: queued proposals had no effect, but those passed to the engine may still be committed."""
         self._stop_batch_timer()
         self._batch_delay = BatchDelay()
-        for proposal in self._take_fresh():
+        for proposal in self._take_queued():
             self._finish(proposal, None, self._not_leader())
         proposals, self._proposals = self._proposals, {}
         for proposal in proposals:
-            self._finish(proposal, None, OutcomeUnknown(f"{why} while the change was on its way"))
+            self._finish(proposal, None, OutcomeUnknown(f"{why} while the change was being replicated"))
         self._pending_size = 0
         reads = [*self._reads, *self._reads_in_round]
         self._reads, self._reads_in_round = [], []
         self._ended += ((read, None, self._not_leader()) for read in reads)
-        self._tell_soon()
+        self._notify_soon()
 
     # --- reads ----------------------------------------------------------------------------------------------
 
@@ -361,58 +361,59 @@ class RaftLog:
         if not self.is_leader:
             raise self._not_leader()
         if len(self._reads) + len(self._reads_in_round) >= PENDING_READS_MAX:
-            raise Overloaded(f"master {self.node.name} has {PENDING_READS_MAX} reads waiting; try again in a moment")
+            raise Overloaded(f"master {self.node.name} has {PENDING_READS_MAX} pending reads; try again in a moment")
         self._next_read_expiry_s = min(self._next_read_expiry_s, waiter.deadline_s)
         self._queue_read(waiter)
 
     def _expire_reads(self, now: float) -> None:
-        """End the waits whose time is over."""
+        """Fail the reads that have timed out."""
         waiting = [*self._reads, *self._reads_in_round]
         self._next_read_expiry_s = min((read.deadline_s for read in waiting if read.deadline_s > now), default=_NEVER_S)
         count = len(self.node.peers)
         why = (
-            f"master {self.node.name} could not prove in time that it leads; check that at least {count // 2 + 1} of "
-            f"the {count} masters run and reach each other"
+            f"master {self.node.name} could not confirm its leadership in time; check that at least {count // 2 + 1} "
+            f"of the {count} masters are running and can reach each other"
         )
         self._ended += ((read, None, NoQuorum(why)) for read in waiting if read.deadline_s <= now)
         for reads in (self._reads, self._reads_in_round):
             reads[:] = [read for read in reads if read.deadline_s > now]
-        self._tell()
+        self._notify_waiters()
 
     def _queue_read(self, read: Waiter) -> None:
-        """Let a read take part in the next round: one that began before the call would prove nothing for it."""
+        """Queue a read for the next round. A round that started before the read arrived cannot confirm it."""
         self._reads.append(read)
         self._round_soon()
 
     def _round_soon(self) -> None:
-        """Let a round begin for the reads that wait, unless there is one, or this leader has no entry of its own.
+        """Schedule a round for the queued reads, unless one is running or no entry of this term is applied yet.
 
-        It waits for what else comes in this step of the loop, but not for a client that was alone last time.
+        The round is deferred to collect the other reads of this loop iteration, unless the last round had only one.
         """
         if self._reads and not (self._is_round_due or self._reads_in_round) and self.node.engine.leads_with_own_entry:
-            if self._was_alone and not self.node.is_solo:
+            if self._had_single_read and not self.node.is_solo:
                 self._begin_leader_round()
             else:
                 self._is_round_due = True
                 self.node.loop.call_soon(self._begin_leader_round)
 
     def _begin_leader_round(self) -> None:
-        """Ask whether this master still leads, for all reads that wait: those who answered first when all were asked.
+        """Start a ReadIndex round for all queued reads.
 
-        A majority is enough, and the others have better things to do. Who is late loses that place.
+        A quorum is enough, so the request goes only to the followers that replied first when all were asked. After a
+        timeout or a disconnect it goes to all of them again.
         """
         self._is_round_due = False
         if not self.node.is_running or not self.node.engine.is_leader:
             return
-        self._was_alone = len(self._reads) == 1
+        self._had_single_read = len(self._reads) == 1
         self._reads_in_round += self._reads
         self._reads = []
         self._round_begun_s = boot_s()
         transport, question = self.node.transport, ReadRound(self.node.journal.term, self._leader_round.begin())
-        asked = [peer for peer in self._prompt if transport.say(peer, question)]
-        if len(asked) < len(self._prompt) or question.round % ASK_ALL_EVERY == 0:
-            self._prompt = ()
-        if not self._prompt:
+        asked = [peer for peer in self._preferred if transport.say(peer, question)]
+        if len(asked) < len(self._preferred) or question.round % ASK_ALL_EVERY == 0:
+            self._preferred = ()
+        if not self._preferred:
             for peer in transport.connected:
                 if peer not in asked:
                     transport.say(peer, question)
@@ -426,17 +427,17 @@ class RaftLog:
     def _finish_leader_round(self) -> None:
         if not self._leader_round.take():
             return
-        self._prompt = self._prompt or tuple(sorted(self._leader_round.answered))
+        self._preferred = self._preferred or tuple(sorted(self._leader_round.answered))
         reads, self._reads_in_round = self._reads_in_round, []
         if self.node.engine.leads_with_own_entry:
             self._age.proved(self._round_begun_s)
         self._ended += [(read, None, None) for read in reads]
-        self._tell()
+        self._notify_waiters()
         if self._reads:
             self._round_soon()
 
     def age_asked(self, peer: str, number: int) -> None:
-        """Answer a follower once a round that begins now has proved that this master leads."""
+        """Answer a follower's `AgeQuery` after a new ReadIndex round has confirmed this master's leadership."""
         if not self.node.engine.leads_with_own_entry:
             return
 
@@ -444,7 +445,7 @@ class RaftLog:
             if self.node.is_running:
                 reply = AgeReply(self.node.journal.term, number, self.node.engine.commit_index)
                 self.node.transport.put(peer, reply, self.node.journal.vote_sequence)
-                self.node.go_on()
+                self.node.schedule_turn()
 
         self._queue_read(_AgeAsked(answer))
 
@@ -453,7 +454,7 @@ class RaftLog:
 
     def _ask_age(self) -> None:
         leader = self.node.engine.leader_name
-        if leader in self.node.transport.connected and (number := self._age.question_due(boot_s())) is not None:
+        if leader in self.node.transport.connected and (number := self._age.query_due(boot_s())) is not None:
             question = AgeQuery(self.node.journal.term, number, self.node.disk_level)
             self.node.transport.put(leader, question, self.node.journal.vote_sequence)
 
@@ -464,7 +465,7 @@ class RaftLog:
             return 0.0
         return self._age.staleness_s(boot_s(), self.node.engine.applied_index)
 
-    # --- facts ----------------------------------------------------------------------------------------------
+    # --- status ---------------------------------------------------------------------------------------------
 
     @property
     def levels(self) -> Mapping[str, int]:
@@ -487,12 +488,12 @@ class RaftLog:
             return LogStatus("stopped", 0, 0, 0, None)
         engine = self.node.engine
         leader = engine.leader_name
-        if not engine.is_leader and time.monotonic() - engine.heard_at_s > 2 * self.node.timeouts_s[1]:
-            leader = None  # the one that was is not heard of any more
+        if not engine.is_leader and time.monotonic() - engine.leader_seen_at_s > 2 * self.node.timeouts_s[1]:
+            leader = None  # the last known leader is unresponsive
         role = ROLES[engine.role] if self.node.membership.is_member else "joining"
         return LogStatus(role, self.node.journal.term, engine.commit_index, engine.applied_index, leader)
 
     def _not_leader(self) -> DfsError:
         if self.node.failure is not None:
             return NotLeader(f"master {self.node.name} has stopped: {self.node.failure}")
-        return NotLeader(f"master {self.node.name} does not lead")
+        return NotLeader(f"master {self.node.name} is not the leader")

@@ -1,12 +1,14 @@
-"""Whether this master's word counts: what one with an empty disk must learn before it may vote.
+"""The join protocol, which decides when a master with an empty disk may vote.
 
-A master that lost its disk has forgotten its votes and the entries that it promised to keep. Two things make its word
-good again (docs/internals/masters.md has the proof):
-1. all other masters told it their terms, and at least half of the masters are members: from then on it refuses
-   everything of an older term than the highest one heard, so it may take and acknowledge entries;
-2. it holds, on disk, all that a leader of its own term had in its log when asked: then it may vote and stand.
-When all masters are empty, the cluster is new: nothing was promised to anybody, and all are members at once.
-A folder that was copied has forgotten, too: it is no member's any more, and the log in it is only a head start.
+A master that lost its disk has lost its votes and the entries it acknowledged. It rejoins in two stages
+(docs/internals/masters.md has the safety argument):
+
+1. All other masters have reported their terms, and at least half of all masters are members. From then on it rejects
+   messages below the highest reported term, so it may accept and acknowledge entries.
+2. It has on disk everything that a leader of its current term had in its log when asked. Then it may vote and campaign.
+
+If all masters are empty, the cluster is new and all become members immediately. A copied data directory may be stale,
+so its master also loses membership; the copied log only shortens the catch-up.
 """
 
 from __future__ import annotations
@@ -22,30 +24,30 @@ import msgspec
 from dfs.errors import StorageCorrupt
 from dfs.log import get_logger
 from dfs.raft.journal import replace_file, sync_directory
-from dfs.raft.records import WAY_OUT
+from dfs.raft.records import RECOVERY_ADVICE
 
 MARKER = "member"
 ASK_INTERVAL_S = 0.1
-ROUND_TIMEOUT_S = 1.0  # after which a round that not all have answered is begun anew
-COMPLAINT_INTERVAL_S = 10.0  # between two warnings of a master that cannot join
+ROUND_TIMEOUT_S = 1.0  # an incomplete round of queries is restarted after this time
+WARNING_INTERVAL_S = 10.0  # between warnings from a master that cannot join
 
 ONLY_COPIES = (
-    "the folders of all masters are copies or new, so nobody knows what was acknowledged last. If the original "
-    "folders still exist, stop all masters and put them back. Else {longest} has the longest log: stop all masters, "
-    "`dfs admin export --folder` its data_dir, and import that on all of them (docs/admin/operating.md). What was "
-    "acknowledged after that copy was made is lost then"
+    "the data directories of all masters are copies or new, so the last acknowledged change is unknown. If the "
+    "original directories still exist, stop all masters and put them back. Otherwise, {longest} has the longest log: "
+    "stop all masters, run `dfs admin export --folder` on its data_dir, and import the result on all masters "
+    "(docs/admin/operating.md). Changes acknowledged after that copy was made will be lost"
 )
 
 _log = get_logger(__name__)
 
 
 class PeerStatus(enum.IntEnum):
-    """What a master is to one that asks whether it may join."""
+    """The status that a master reports to a joining master."""
 
     EMPTY = 0  # not a member
-    BLANK = 1  # a member that has never voted, nor held an entry: the cluster is being founded
+    BLANK = 1  # a member that has never voted or held an entry: the cluster is bootstrapping
     MEMBER = 2
-    LEADER = 3  # a member that believes that it leads
+    LEADER = 3  # a member that considers itself the leader
 
 
 class _Marker(msgspec.Struct, frozen=True):
@@ -67,20 +69,20 @@ class _Answer:
 
 
 class Membership:
-    """One master's standing. `is_member`: it may vote and stand. `may_follow`: it may take and acknowledge entries."""
+    """One master's join state. With `may_follow` it may acknowledge entries; with `is_member` it may also vote."""
 
-    def __init__(self, folder: Path, name: str, peers: Collection[str], *, fsync: bool) -> None:
-        self._marker = folder / MARKER
-        self._folder, self._name, self._peers, self._fsync = folder, name, frozenset(peers), fsync
+    def __init__(self, directory: Path, name: str, peers: Collection[str], *, fsync: bool) -> None:
+        self._marker = directory / MARKER
+        self._directory, self._name, self._peers, self._fsync = directory, name, frozenset(peers), fsync
         self.is_member = self._load()
         self.may_follow = self.is_member
-        self.term = 0  # the highest one that any other master told
-        self.round = int.from_bytes(os.urandom(6), "big")  # an answer to an earlier life of this master is no answer
-        self._answers: dict[str, _Answer] = {}  # of this round
-        self._asked_at_s = self._round_begun_s = self._complained_at_s = float("-inf")
-        self._goal: tuple[int, int] | None = None  # (term, last log index) of a leader that was asked
-        self.matched = (0, 0)  # (term, log index) up to which the log agrees with the leader of that term
-        self.log_end = (0, 1)  # (term, log index) of the own log: a copy of a folder has one
+        self.term = 0  # the highest term reported by any other master
+        self.round = int.from_bytes(os.urandom(6), "big")  # random, so that replies to an earlier process are ignored
+        self._answers: dict[str, _Answer] = {}  # replies in the current round
+        self._asked_at_s = self._round_begun_s = self._warned_at_s = float("-inf")
+        self._goal: tuple[int, int] | None = None  # (term, last log index) reported by a leader
+        self.matched = (0, 0)  # (term, log index) up to which the log matches the leader of that term
+        self.log_end = (0, 1)  # (term, log index) of the local log, which is not empty in a copied directory
         self._is_new_cluster = not self._peers
 
     def _load(self) -> bool:
@@ -94,37 +96,37 @@ class Membership:
             marker = _Marker(0, "")
         if marker != _Marker(1, self._name):
             raise StorageCorrupt(
-                f"{self._marker} does not say that this is master {self._name!r} (it says {data[:100]!r}); correct "
-                f"data_dir in the configuration, or {WAY_OUT}"
+                f"{self._marker} does not belong to master {self._name!r} (it contains {data[:100]!r}); correct "
+                f"data_dir in the configuration, or {RECOVERY_ADVICE}"
             )
         return True
 
     def check(self, *, has_journal: bool) -> None:
-        """Raise `StorageCorrupt` for a member that has lost its journal: it would not know that it forgot anything."""
+        """Raise `StorageCorrupt` if a member has lost its journal; it would otherwise vote without its history."""
         if self.is_member and not has_journal:
-            why = f"says that master {self._name} had a Raft journal, and there is none any more"
-            raise StorageCorrupt(f"{self._marker} {why}; {WAY_OUT}")
+            why = f"shows that master {self._name} had a Raft journal, but the journal is missing"
+            raise StorageCorrupt(f"{self._marker} {why}; {RECOVERY_ADVICE}")
 
     def admit(self) -> None:
-        """Note on disk that this master is a member."""
-        write_marker(self._folder, self._name, fsync=self._fsync)
+        """Durably record that this master is a member."""
+        write_marker(self._directory, self._name, fsync=self._fsync)
         self.is_member = self.may_follow = True
         self._answers.clear()
 
     def leave(self) -> None:
-        """Note on disk that this master is no member any more: its disk has forgotten what it promised."""
+        """Durably revoke this master's membership, because its disk may have lost votes or acknowledged entries."""
         self._marker.unlink(missing_ok=True)
         if self._fsync:
-            sync_directory(self._folder)
+            sync_directory(self._directory)
         self.is_member = self.may_follow = False
 
     def round_due(self, now_s: float) -> int | None:
-        """Return the number of the round in which to ask all others now, None when it is not yet time."""
+        """Return the round number with which to query all peers now, or None if no query is due."""
         if self.is_member or now_s - self._asked_at_s < ASK_INTERVAL_S:
             return None
         self._asked_at_s = now_s
         if self._answers.keys() == self._peers or now_s - self._round_begun_s >= ROUND_TIMEOUT_S:
-            self._complain(now_s)
+            self._warn_cannot_join(now_s)
             self._round_begun_s = now_s
             self._answers.clear()
             self.round += 1
@@ -141,7 +143,7 @@ class Membership:
         *,
         has_log: bool = False,
     ) -> bool:
-        """Take an answer in; return True when it is the one that lets this master follow."""
+        """Record a reply; return True if it is the one that allows this master to follow."""
         if self.is_member or number != self.round or peer not in self._peers:
             return False
         self._answers[peer] = _Answer(term, standing, (last_term, last_index), has_log)
@@ -158,7 +160,7 @@ class Membership:
 
     @property
     def _has_logs(self) -> bool:
-        """Whether a master that is no member holds a log: then the cluster is not new, and nobody knows its end."""
+        """Whether a non-member has a log, in which case the cluster is not new and its last change is unknown."""
         logs = (answer.has_log for answer in self._answers.values() if answer.standing is PeerStatus.EMPTY)
         return self.log_end[1] > 1 or any(logs)
 
@@ -170,28 +172,28 @@ class Membership:
 
     @property
     def _members_needed(self) -> int:
-        """So many members met every majority that this master was part of, in at least one of them."""
+        """The number of members needed to intersect every quorum that this master may have been part of."""
         total = len(self._peers) + 1
         return total - total // 2
 
     @property
     def is_founder(self) -> bool:
-        """Whether all masters are empty, so that they are the members of a new cluster."""
+        """Whether all masters are empty, so that this one is a founding member of a new cluster."""
         return not self.is_member and self._is_new_cluster and not self.may_follow
 
     def is_caught_up(self, term: int, durable_index: int) -> bool:
-        """Whether the log on disk, at the present term, holds all that makes this master a member."""
+        """Return whether the durable log has caught up far enough, in the current term, for this master to vote."""
         if self.is_member or not self.may_follow or self._goal is None:
             return False
         goal_term, goal = self._goal
         return self.matched[0] == term == goal_term >= self.term and min(self.matched[1], durable_index) >= goal
 
-    def _complain(self, now_s: float) -> None:
-        if self.may_follow or now_s - self._complained_at_s < COMPLAINT_INTERVAL_S:
+    def _warn_cannot_join(self, now_s: float) -> None:
+        if self.may_follow or now_s - self._warned_at_s < WARNING_INTERVAL_S:
             return
-        is_first, self._complained_at_s = self._complained_at_s < 0, now_s
+        is_first, self._warned_at_s = self._warned_at_s < 0, now_s
         if is_first:
-            return  # just started: the others may be about to
+            return  # just started; the other masters may still be starting
         if self._answers.keys() == self._peers and not self._member_count() and self._has_logs:
             ends = {peer: answer.log_end for peer, answer in self._answers.items()} | {self._name: self.log_end}
             longest = max(sorted(ends), key=ends.__getitem__)
@@ -202,11 +204,11 @@ class Membership:
             node=self._name,
             silent=",".join(sorted(self._peers - self._answers.keys())),
             empty=",".join(sorted(peer for peer, a in self._answers.items() if a.standing is PeerStatus.EMPTY)),
-            why=f"this master's disk is empty or a copy, so it has no vote yet: all others must answer, and "
-            f"{self._members_needed} of them must have had no such accident",
+            why=f"this master's data directory is empty or a copy, so it cannot vote yet: all other masters must be "
+            f"reachable, and {self._members_needed} of them must have their original data directory",
         )
 
 
-def write_marker(folder: Path, name: str, *, fsync: bool) -> None:
-    """Write the marker of a member, atomically."""
-    replace_file(folder / MARKER, msgspec.json.encode(_Marker(1, name)), fsync=fsync)
+def write_marker(directory: Path, name: str, *, fsync: bool) -> None:
+    """Atomically write the marker file that makes a master a member."""
+    replace_file(directory / MARKER, msgspec.json.encode(_Marker(1, name)), fsync=fsync)

@@ -1,8 +1,9 @@
-"""One master's part in Raft: the life of a node, and the rhythm of its loop around the engine.
+"""One master's Raft node: startup, shutdown, timers, and the scheduling of the engine on the event loop.
 
-All that came in one turn of the loop becomes one fdatasync and one message per follower. No clock of another machine
-is trusted, and none of this one for more than waiting. A failure that could lose or invent data stops the node for
-good and loudly (`on_failure`).
+The node works in *turns*. A turn proposes the queued commands, ticks the engine, sends messages and flushes the
+journal, so all input of one event loop iteration shares one fdatasync and one message per follower. Safety never
+depends on a clock; the local clock is used only for timeouts. A failure that could lose or corrupt data stops the node
+permanently and is reported through `on_failure`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dfs.raft.checkpoint import CheckpointFolder
 from dfs.raft.engine import LEADER, ROLES, Engine, EngineStopped
 from dfs.raft.identity import FILE as IDENTITY_FILE
 from dfs.raft.identity import Identity
-from dfs.raft.journal import Journal, disk_error, make_folder, sync_files
+from dfs.raft.journal import Journal, disk_error, make_directory, sync_files
 from dfs.raft.membership import Membership
 from dfs.raft.message_filter import FilterOwner, MessageFilter
 from dfs.raft.records import handle_of, is_copy
@@ -34,37 +35,41 @@ from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import JoinQuery, PreVote, TakeOver
 
 POLL_INTERVAL_S = 0.01
-ASK_AGAIN_S = 0.03  # a successor that hears the leader right after being asked forgets that it was asked
-HANDOVER_S = 1.0  # a successor has this long to come to lead; new proposals wait meanwhile
-FOLLOWER_TURN_S = 1.0  # between two whole turns of a follower: all they do is to look whether a checkpoint is due
-TIMER_STEP_S = 0.001  # some loops round the time of a timer to that
-JOIN_TICK_S = 0.02  # between two looks of a master that joins: it has a few steps to do
+ASK_AGAIN_S = 0.03  # TakeOver is repeated, because a heartbeat that arrives right after it cancels the election
+HANDOVER_S = 1.0  # timeout of a leadership transfer, during which new proposals wait
+FOLLOWER_TURN_S = 1.0  # interval between a follower's full turns, which only check whether a checkpoint is due
+TIMER_STEP_S = 0.001  # timer resolution of some event loops
+JOIN_TICK_S = 0.02  # timer interval while joining, which takes several steps
 HEARTBEAT_S = 0.1
-LEADER_PATIENCE_S = 0.002  # a sync that takes less, on average, is done by the loop: its clients wait for it anyway
-FOLLOWER_PATIENCE_S = 0.02  # the same at a follower, which nobody asks for anything meanwhile
+LEADER_INLINE_SYNC_S = (
+    0.002  # below this average latency the leader fsyncs inline; its clients wait for the fsync anyway
+)
+FOLLOWER_INLINE_SYNC_S = 0.02  # the same limit for a follower, which has no clients to serve
 CHECKPOINT_ENTRIES = 200_000  # log entries after which a checkpoint is written
 CHECKPOINT_SIZE = 64 * 1024 * 1024  # bytes of commands after which a checkpoint is written
-CHECKPOINT_RETRY_S = 30.0  # after a failed one
-COPY = "it has forgotten what was acknowledged since: this master joins without a vote, and catches up from the others"
+CHECKPOINT_RETRY_S = 30.0  # delay after a failed checkpoint
+COPY = (
+    "it lacks changes acknowledged since the copy, so this master joins without a vote and catches up from the others"
+)
 
 _NEVER_S = float("-inf")
 _log = get_logger(__name__)
 
 
 class NodeUser(FilterOwner, Protocol):
-    """Who has work for the log. All calls come from the node's loop, and none may call the engine but `turn_begins`."""
+    """The node's client, `RaftLog`. Callbacks run on the event loop, and only `turn_begins` may call the engine."""
 
-    def turn_begins(self) -> None: ...  # give the engine what has come since the last turn
-    def turn_ended(self) -> None: ...  # look at what the turn has applied
-    def timers_due(self, now_s: float) -> float: ...  # end the waits whose time is over; return when the next one's is
-    def role_changed(self, old: int, new: int) -> None: ...  # end the waits of a leader that was
-    def halted(self, why: str, *, was_leader: bool) -> None: ...  # end all waits: the node stops
+    def turn_begins(self) -> None: ...  # propose the commands queued since the last turn
+    def turn_ended(self) -> None: ...  # deliver the results that the turn applied
+    def timers_due(self, now_s: float) -> float: ...  # fail expired operations and return the next deadline
+    def role_changed(self, old: int, new: int) -> None: ...  # fail pending operations if leadership was lost
+    def halted(self, why: str, *, was_leader: bool) -> None: ...  # fail all operations, because the node is stopping
 
 
 class RaftNode:
-    """The node of one master among `peers` (name to raft address, itself included).
+    """The Raft node of one master. `peers` maps the name of every master, including this one, to its Raft address.
 
-    Its parts are there from `start` on. `on_failure` is called once when the node stopped for good.
+    The components exist once `start` has run. `on_failure` is called once if the node stops permanently.
     """
 
     def __init__(
@@ -95,33 +100,33 @@ class RaftNode:
         self.identity: Identity
         self.timeouts_s = election_timeout_s
         self.heartbeat_s = min(HEARTBEAT_S, election_timeout_s[0] / 4)
-        self._folder, self._key, self._fsync = data_dir / "raft", key, fsync
+        self._directory, self._key, self._fsync = data_dir / "raft", key, fsync
         self._machine, self._user, self._on_failure = machine, user, on_failure
-        self.is_handing_over = False  # no new entry may enter the log
-        self.is_woken = False  # a turn comes when what runs now is done
-        self._is_turn_whole = False  # it is to do more than apply entries
+        self.is_handing_over = False  # no new entries may be appended
+        self.is_turn_scheduled = False  # a turn is scheduled
+        self._is_full_turn = False  # the next turn is a full one
         self._timer: asyncio.TimerHandle | None = None
         self._lock = -1
         self._prevote_round = Round(len(peers) - 1)
-        self._looked_at_s = self._whole_turn_at_s = 0.0
+        self._timers_run_at_s = self._full_turn_at_s = 0.0
 
-    # --- life -----------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Load what is on disk and join; raise `StorageCorrupt`, `ConfigError`, `DiskFull` or `DiskFailed`."""
+        """Load the state on disk and join; raise `StorageCorrupt`, `ConfigError`, `DiskFull` or `DiskFailed`."""
         self.loop = asyncio.get_running_loop()
-        self._lock = self._lock_folder()
+        self._lock = self._lock_directory()
         journal: Journal | None = None
         try:
-            self._know_self()
-            journal = self.journal = Journal(self._folder / "log", name=self.name, fsync=self._fsync)
-            checkpoints = CheckpointFolder(self._folder / "checkpoints", fsync=self._fsync)
-            # The power may fail when a checkpoint has replaced the log, and its last entries are not on disk yet.
+            self._load_identity()
+            journal = self.journal = Journal(self._directory / "log", name=self.name, fsync=self._fsync)
+            checkpoints = CheckpointFolder(self._directory / "checkpoints", fsync=self._fsync)
+            # A power loss can leave a log that a checkpoint has reset, without the checkpoint's last two entries.
             is_replaced = journal.is_reset and bool(checkpoints.indexes())
             self.membership.check(has_journal=bool(journal.entries) or is_replaced)
-            if not handle_of(self._folder / IDENTITY_FILE):
+            if not handle_of(self._directory / IDENTITY_FILE):
                 why = "its file system has no file handles"
-                _log.warning("copies_not_recognised", folder=str(self._folder), why=why)
+                _log.warning("copies_not_recognised", folder=str(self._directory), why=why)
             self.transport = RaftTransport(
                 name=self.name, peers=self.peers, key=self._key.raft_key, dead_after_s=2 * self.timeouts_s[1]
             )
@@ -129,7 +134,7 @@ class RaftNode:
                 name=self.name,
                 peers=list(self.transport.peers),
                 journal=journal,
-                folder=checkpoints,
+                directory=checkpoints,
                 machine=self._machine,
                 outbox=self.transport,
                 election_timeout_s=self.timeouts_s,
@@ -142,44 +147,44 @@ class RaftNode:
             await self.transport.start(self.filter, journal, self.messages_handled)
         except OSError as error:
             self._release(journal)
-            raise disk_error(error, self._folder, "opening the Raft state") from error
+            raise disk_error(error, self._directory, "opening the Raft state") from error
         except BaseException:
             self._release(journal)
             raise
         self.is_running = True
         self.engine.election_deadline_s = time.monotonic() + self.engine.random_timeout_s()
         _log.info("raft_started", term=journal.term, log_end=journal.last_index, applied=self.engine.applied_index)
-        self._look()
+        self._run_timers()
 
-    def _know_self(self) -> None:
-        """Learn from the folder whether this master is a member, of which cluster, and still on its own disk."""
+    def _load_identity(self) -> None:
+        """Load the membership and identity, and revoke the membership if the data directory is a copy."""
         others = [peer for peer in self.peers if peer != self.name]
-        membership = self.membership = Membership(self._folder, self.name, others, fsync=self._fsync)
+        membership = self.membership = Membership(self._directory, self.name, others, fsync=self._fsync)
         identity = self.identity = Identity(
-            self._folder, self.name, self.peers, is_member=membership.is_member, fsync=self._fsync
+            self._directory, self.name, self.peers, is_member=membership.is_member, fsync=self._fsync
         )
         identity.check_listed()
-        if not self.is_solo and is_copy(self._folder / "log", fsync=self._fsync):
+        if not self.is_solo and is_copy(self._directory / "log", fsync=self._fsync):
             for part in ("log", "checkpoints"):
-                if self._fsync and (self._folder / part).exists():
-                    sync_files(self._folder / part)
-            identity.begin_anew()
-            membership.leave()  # before the journal is opened: that notes the folder as this master's own
-            _log.warning("folder_is_a_copy", folder=str(self._folder), why=COPY)
+                if self._fsync and (self._directory / part).exists():
+                    sync_files(self._directory / part)
+            identity.reset_disk_id()
+            membership.leave()  # before opening the journal, which would record the directory as an original
+            _log.warning("folder_is_a_copy", folder=str(self._directory), why=COPY)
 
-    def _lock_folder(self) -> int:
-        """Hold the folder for this process: two masters on one journal would destroy it."""
+    def _lock_directory(self) -> int:
+        """Lock the directory, since two processes writing the same journal would corrupt it."""
         try:
-            make_folder(self._folder)
-            fd = os.open(self._folder / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+            make_directory(self._directory)
+            fd = os.open(self._directory / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise disk_error(error, self._folder, "opening the data directory") from error
+            raise disk_error(error, self._directory, "opening the data directory") from error
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(fd)
             raise errors.ConfigError(
-                f"{self._folder} is in use by another process; is master {self.name} running?"
+                f"{self._directory} is in use by another process; is master {self.name} running?"
             ) from None
         return fd
 
@@ -191,28 +196,28 @@ class RaftNode:
             self._lock = -1
 
     async def close(self) -> None:
-        """Stop taking part; safe at any moment, as is a kill."""
+        """Shut the node down. Like a kill, this is safe at any time."""
         if self._lock < 0:
             return
         if self.is_leader and self.transport.connected:
-            await self._give_leadership_away()
-        self._halt("this master stops")
+            await self._transfer_before_shutdown()
+        self._halt("this master shut down")
         self.transport.close()
         self.engine.stop()
         journal, lock, self._lock = self.journal, self._lock, -1
-        self._keep_seen()
-        journal.stop()  # here: a batch that the loop has still to hear of would hand the same records on
+        self._save_peer_positions()
+        journal.stop()  # on this thread: a pending batch completion could otherwise flush the same records again
         await self.loop.run_in_executor(None, journal.close)
         await self.transport.drain()
         os.close(lock)
 
-    def _keep_seen(self) -> None:
-        """Write down how far the others were: a later life of this master would know whose disk was set back."""
+    def _save_peer_positions(self) -> None:
+        """Save the peers' last seen log positions, so that a disk rollback is still detected after a restart."""
         try:
             if self.failure is None:
                 self.identity.save()
         except OSError as error:
-            _log.warning("identity_not_saved", folder=str(self._folder), why=str(error))
+            _log.warning("identity_not_saved", folder=str(self._directory), why=str(error))
 
     def _halt(self, why: str) -> None:
         was_leader = self.is_running and self.engine.role == LEADER
@@ -222,7 +227,7 @@ class RaftNode:
         self._user.halted(why, was_leader=was_leader)
 
     def _stop_failed(self, error: DfsError) -> None:
-        """Stop for good after a failure of the disk, or one that a bug must have made."""
+        """Stop permanently after a disk failure or an internal error."""
         if self.failure is not None or self._lock < 0:
             return
         self.failure = error
@@ -231,7 +236,7 @@ class RaftNode:
             _log.error("raft_stopped", node=self.name, why=str(error))
             self.transport.close()
             self.engine.stop()
-        finally:  # without memory for the rest, too
+        finally:  # even after a MemoryError above
             self._on_failure(error)
 
     @property
@@ -240,74 +245,75 @@ class RaftNode:
 
     @property
     def disk_level(self) -> int:
-        """The state's level (dfs.feature_level) as far as older programs refuse to start on this master's disk."""
+        """The feature level of the on-disk state: versions below it refuse to start on this master's disk."""
         return self._machine.level if self.journal.refuses_first_level else LEVEL_FIRST
 
     @property
     def is_open(self) -> bool:
-        """Whether the folder belongs to this node: from `start` to `close`, also after a failure."""
+        """Whether this node holds the directory lock: from `start` to `close`, even after a failure."""
         return self._lock >= 0
 
-    # --- the rhythm -----------------------------------------------------------------------------------------
+    # --- turns and timers -----------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Let a whole turn come, once, when what runs now is done."""
-        self._is_turn_whole = True
-        self.go_on()
+        """Schedule a full turn, which also replicates to all followers and checks whether a checkpoint is due."""
+        self._is_full_turn = True
+        self.schedule_turn()
 
-    def go_on(self) -> None:
-        """Let a turn come that does for entries what is due."""
-        if not self.is_woken:
-            self.is_woken = True
-            self.loop.call_soon(self._pump)
+    def schedule_turn(self) -> None:
+        """Schedule a turn, unless one is already scheduled."""
+        if not self.is_turn_scheduled:
+            self.is_turn_scheduled = True
+            self.loop.call_soon(self._run_turn)
 
-    def _pump(self) -> None:
-        """One turn: propose what has come, let the engine work, send, sync."""
-        self.is_woken = False
+    def _run_turn(self) -> None:
+        """Run one turn: propose queued commands, tick the engine, send messages and flush the journal."""
+        self.is_turn_scheduled = False
         if not self.is_running:
             return
         engine, journal = self.engine, self.journal
-        is_whole = self._is_turn_whole or engine.needs_full_turn
-        if not (is_whole or engine.is_leader):
-            if self._let_work(engine.tick) and engine.has_more_work:
-                self.go_on()
+        is_full_turn = self._is_full_turn or engine.needs_full_turn
+        if not (is_full_turn or engine.is_leader):
+            if self._run_engine(engine.tick) and engine.has_more_work:
+                self.schedule_turn()
             return
         if self.is_solo and journal.durable < journal.sequence:
-            journal.flush()  # alone, an entry is committed by our disk: nothing may happen before it is there
+            journal.flush()  # a single master commits on its next tick, so the entry must be on disk first
             return
-        self._is_turn_whole = False
+        self._is_full_turn = False
         self._user.turn_begins()
-        if not self._let_work(engine.tick):
+        if not self._run_engine(engine.tick):
             return
-        # Where syncs are quick it is the processors that changes wait for: the others get many entries in one go.
-        if not self._let_work(engine.replicate if is_whole or not journal.is_quick else engine.replicate_to_majority):
+        # On a fast disk commits are CPU-bound, so followers outside the quorum get their entries in batches.
+        replicate = engine.replicate if is_full_turn or not journal.is_disk_fast else engine.replicate_to_majority
+        if not self._run_engine(replicate):
             return
-        self.transport.flush()  # first: the way over a follower is the longer one
-        if not journal.is_quick:
+        self.transport.flush()  # before the local fsync, because the round trip to a follower takes longer
+        if not journal.is_disk_fast:
             journal.flush()
         elif journal.has_waiting:
-            self.loop.call_soon(self._sync)  # not before that has left: some loops send at the end of a step
+            self.loop.call_soon(self._sync)  # deferred, because uvloop writes to sockets after the current callback
         if engine.has_more_work:
-            self.go_on()
+            self.schedule_turn()
         self._user.turn_ended()
-        if is_whole:
-            self._whole_turn_at_s = self._looked_at_s
+        if is_full_turn:
+            self._full_turn_at_s = self._timers_run_at_s
             if self._machine.level > LEVEL_FIRST:
                 journal.raise_format()
             self._checkpoint_if_due()
 
-    def _let_work(self, work: Callable[[], None]) -> bool:
-        """Let the engine do something; return False when it has stopped."""
+    def _run_engine(self, work: Callable[[], None]) -> bool:
+        """Call the engine; return False if it has stopped."""
         try:
             work()
         except EngineStopped:
             return False
         except MemoryError:
-            self._stop_failed(out_of_memory("a turn of the Raft engine"))
+            self._stop_failed(out_of_memory("running the Raft engine"))
             return False
-        except Exception as error:  # noqa: BLE001 - the engine is in the middle of something: it must not go on
+        except Exception as error:  # noqa: BLE001 - the engine's state may be inconsistent, so it must stop
             _log.exception("raft_tick_failed", node=self.name)
-            why = f"a turn of the Raft engine raised {error!r}: a bug, report it with the log"
+            why = f"the Raft engine raised {error!r}; report this bug with the log"
             self._stop_failed(errors.InternalError(why))
             return False
         return True
@@ -316,53 +322,53 @@ class RaftNode:
         if self.is_running:
             self.journal.flush()
 
-    def _look(self) -> None:
-        """Look at the timers: every heartbeat, and at the moment when one is due."""
+    def _run_timers(self) -> None:
+        """Run the timers. This is called every heartbeat interval, and whenever a deadline is due."""
         if not self.is_running:
             return
-        now = self._looked_at_s = time.monotonic()
-        self._look_after(self.heartbeat_s)  # whatever fails in this look, there is a next one
-        engine, rhythm_s = self.engine, self.heartbeat_s
+        now = self._timers_run_at_s = time.monotonic()
+        self._schedule_timers(self.heartbeat_s)  # first, so that an exception below does not stop the timers
+        engine, interval_s = self.engine, self.heartbeat_s
         if not self.membership.is_member:
             self._join(now)
-            rhythm_s = JOIN_TICK_S
+            interval_s = JOIN_TICK_S
         elif not engine.is_leader:
             if engine.election_deadline_s < now:
                 self._begin_prevote(now)
-            # Who hears a leader looks with its heartbeats, and needs no timer between two.
-            rhythm_s = min(1.5 * self.heartbeat_s, engine.election_deadline_s - now)
-        due_s = min(self._user.timers_due(now), now + rhythm_s)
-        self._look_after(max(due_s - now, 0.0))
+            # A follower runs its timers when a heartbeat arrives, so this timer fires only if the heartbeat is late.
+            interval_s = min(1.5 * self.heartbeat_s, engine.election_deadline_s - now)
+        due_s = min(self._user.timers_due(now), now + interval_s)
+        self._schedule_timers(max(due_s - now, 0.0))
         self.transport.check_links()
-        engine.resume_followers()  # at a former leader, too: the library stands for election only where it may speak
-        if engine.is_leader or now - self._whole_turn_at_s >= FOLLOWER_TURN_S or engine.checkpoints.writer.is_writing:
+        engine.resume_followers()  # also on a former leader: the library campaigns only while a peer is connected
+        if engine.is_leader or now - self._full_turn_at_s >= FOLLOWER_TURN_S or engine.checkpoints.writer.is_writing:
             self.wake()
         else:
             self.transport.flush()
 
-    def _look_after(self, wait_s: float) -> None:
+    def _schedule_timers(self, wait_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self.loop.call_later(wait_s + TIMER_STEP_S, self._look)
+        self._timer = self.loop.call_later(wait_s + TIMER_STEP_S, self._run_timers)
 
     def messages_handled(self) -> None:
-        """Sync and answer at once what messages have brought; the turn that follows does the rest, if there is any."""
+        """Fsync and answer the messages just received, and schedule a turn if work remains."""
         if self.is_running:
-            if self.engine.heard_at_s - self._looked_at_s >= 0.9 * self.heartbeat_s:
-                self._look()
+            if self.engine.leader_seen_at_s - self._timers_run_at_s >= 0.9 * self.heartbeat_s:
+                self._run_timers()
             if not self.journal.flush():
-                self._send_and_go_on()
+                self._send_and_schedule()
 
-    def _send_and_go_on(self) -> None:
-        """Send what may leave by now, and let a turn come if it has something to do."""
+    def _send_and_schedule(self) -> None:
+        """Send the messages whose records are durable, and schedule a turn if the engine has work."""
         self.transport.flush()
         if self.is_solo or self.engine.is_turn_due:
-            self.go_on()
+            self.schedule_turn()
 
     def _journal_synced(self) -> None:
-        self.journal.patience_s = LEADER_PATIENCE_S if self.engine.is_leader else FOLLOWER_PATIENCE_S
-        if self.is_running and self._let_work(self.filter.release_held):
-            self._send_and_go_on()
+        self.journal.inline_sync_s = LEADER_INLINE_SYNC_S if self.engine.is_leader else FOLLOWER_INLINE_SYNC_S
+        if self.is_running and self._run_engine(self.filter.release_held):
+            self._send_and_schedule()
 
     def _checkpoint_if_due(self) -> None:
         engine = self.engine
@@ -376,7 +382,7 @@ class RaftNode:
     # --- joining --------------------------------------------------------------------------------------------
 
     def _join(self, now: float) -> None:
-        """Do the next step of a master whose disk was empty (dfs.raft.membership)."""
+        """Run the next step of the join protocol (dfs.raft.membership)."""
         membership, journal = self.membership, self.journal
         membership.matched, membership.log_end = self.engine.matched, (journal.last_term, journal.last_index)
         number = membership.round_due(now)
@@ -387,11 +393,11 @@ class RaftNode:
         is_ready = is_founder or membership.is_caught_up(journal.term, journal.durable_index)
         if is_ready and journal.durable == journal.sequence:
             try:
-                self.identity.note_listed()
+                self.identity.record_listed()
                 membership.admit()
                 self.identity.is_member = True
             except OSError as error:
-                self._stop_failed(disk_error(error, self._folder, "noting the membership"))
+                self._stop_failed(disk_error(error, self._directory, "recording the membership"))
                 return
             _log.info("raft_member", node=self.name, is_new_cluster=is_founder, term=journal.term)
             self.engine.election_deadline_s = now + self.engine.random_timeout_s()
@@ -399,7 +405,7 @@ class RaftNode:
     # --- elections ------------------------------------------------------------------------------------------
 
     def _begin_prevote(self, now: float) -> None:
-        """Ask whether an election could be won before disturbing anybody with one."""
+        """Start a pre-vote round, so that an election that cannot be won does not disrupt the cluster."""
         engine, journal = self.engine, self.journal
         engine.election_deadline_s = now + engine.random_timeout_s()
         engine.is_forced = False
@@ -408,7 +414,7 @@ class RaftNode:
         self._count_prevotes()
 
     def prevote_granted(self, peer: str, number: int) -> None:
-        """Count an answer that the filter has checked."""
+        """Count a granted pre-vote."""
         self._prevote_round.answer(peer, number)
         self._count_prevotes()
 
@@ -422,23 +428,23 @@ class RaftNode:
         self._user.role_changed(old, new)
         self.wake()
 
-    # --- on purpose: the leadership handed over, a checkpoint written now --------------------------------------
+    # --- leadership transfer and manual checkpoints ---------------------------------------------------------
 
     def ask_to_take_over(self, peer: str | None = None) -> bool:
-        """Ask a follower (None: the one with the longest log) to take over; return False when it could not lead now."""
+        """Ask a follower (default: the most up-to-date) to take over; return False if it is not fully caught up."""
         engine, transport = self.engine, self.transport
         if not engine.is_leader or not transport.connected:
             return False
         chosen = max(transport.connected, key=engine.match_index) if peer is None else peer
         if engine.match_index(chosen) != engine.journal.last_index:
-            self.wake()  # it may be one of those who get many entries in one go
+            self.wake()  # a follower outside the quorum gets its entries only in a full turn
             return False
         transport.put(chosen, TakeOver(engine.journal.term), engine.journal.sequence)
         self.wake()
         return True
 
-    async def _give_leadership_away(self) -> None:
-        """Let another master lead before this one stops, so that nobody waits for a timeout."""
+    async def _transfer_before_shutdown(self) -> None:
+        """Transfer leadership before shutting down, so that clients need not wait for an election timeout."""
         deadline_s, asked_s = time.monotonic() + HANDOVER_S, _NEVER_S
         while self.engine.is_leader and self.is_running and (now_s := time.monotonic()) < deadline_s:
             if now_s - asked_s > ASK_AGAIN_S and self.ask_to_take_over():
@@ -446,13 +452,13 @@ class RaftNode:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def hand_over(self, target: str, timeout_s: float) -> None:
-        """Let `target` lead; return when this master, which led, follows it."""
+        """Transfer leadership to `target`, and return once this master follows it."""
         if target == self.name:
             return
         if target not in self.transport.peers:
             raise errors.InvalidArgument(f"there is no other master {target!r}")
         if self.is_handing_over:
-            raise Overloaded(f"master {self.name} is handing over already; look with `dfs admin masters`")
+            raise Overloaded(f"master {self.name} is already transferring leadership; check `dfs admin masters`")
         timeout_s = min(timeout_s, HANDOVER_S)
         deadline_s, asked_s = time.monotonic() + timeout_s, _NEVER_S
         self.is_handing_over = True
@@ -468,25 +474,25 @@ class RaftNode:
         finally:
             self.is_handing_over = False
             self.wake()
-        state = "is not connected" if target not in self.transport.connected else "did not come to lead"
+        state = "did not connect" if target not in self.transport.connected else "did not become the leader"
         held, last = self.engine.match_index(target), self.engine.journal.last_index
-        was = "it was asked to lead" if asked_s > _NEVER_S else f"it is known to hold {held} of {last} log entries"
-        raise NoQuorum(f"master {target} {state} within {timeout_s:g} s ({was}); look with `dfs admin masters`")
+        was = "it was asked to take over" if asked_s > _NEVER_S else f"it acknowledged {held} of {last} log entries"
+        raise NoQuorum(f"master {target} {state} within {timeout_s:g} s ({was}); check `dfs admin masters`")
 
     async def write_checkpoint(self, timeout_s: float) -> CheckpointFile:
-        """Write the present state to disk; return when it is there."""
+        """Write a checkpoint of the current state, and return once it is on disk."""
         engine, begun_s = self.engine, time.monotonic()
         wanted = engine.applied_index
-        if wanted < 2:  # what every log begins with, and the first entry of a leader
-            raise Overloaded(f"master {self.name} has no state yet; look with `dfs admin masters`, and try again")
+        if wanted < 2:  # a checkpoint needs two entries: the initial one and the first leader's no-op
+            raise Overloaded(f"master {self.name} has no state yet; check `dfs admin masters` and try again")
         while True:
-            found = engine.checkpoints.folder.find()
+            found = engine.checkpoints.directory.find()
             if found is not None and found.index >= wanted:
                 return found
             if not self.is_running or (engine.checkpoint_failed_at_s or 0) > begun_s:
-                raise errors.DiskFailed(f"master {self.name} could not write a checkpoint; its log has the reason")
+                raise errors.DiskFailed(f"master {self.name} could not write a checkpoint; see its log for the reason")
             if time.monotonic() - begun_s > timeout_s:
-                raise errors.DeadlineExceeded(f"master {self.name} wrote no checkpoint within {timeout_s:.0f} s")
+                raise errors.DeadlineExceeded(f"master {self.name} did not finish a checkpoint in {timeout_s:.0f} s")
             engine.checkpoint_soon()
             self.wake()
             await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,18 +1,17 @@
-"""What the files of the Raft journal hold, and how it can be believed later.
+"""The on-disk format of the Raft journal, and its integrity checks.
 
-All integers are little-endian. A record is `magic crc size kind a b payload`; the CRC32C covers everything after itself
-and is seeded with the salt of the run that wrote it, so that neither bytes of an older run nor a record forged inside
-a command can pass for a record. A segment starts with a HEAD (seeded with 0) that carries the salt.
+All integers are little-endian. A record is `magic crc size kind a b payload`. The CRC32C covers everything after the
+CRC field and is seeded with a random salt of the writing process, so neither stale bytes from an earlier process nor a
+record forged inside a command can pass as a record. A segment starts with a HEAD record (seed 0) that holds the salt.
 
-`LogSums` is a running checksum of the log. Raft compares the term of one entry and concludes that all before it are the
-same. That holds unless a master forgot a term in which it voted or led, or there is a bug; then this is the only trace.
+`LogSums` is a running checksum of the log. Raft assumes that two logs with the same index and term are identical up to
+that entry. The checksum detects violations caused by a bug, or by a master that forgot a term in which it voted or led.
 
-`SegmentNote` tells a journal from a copy of it. A master that goes on from an older copy of its folder has forgotten
-votes and entries that it promised to keep, and nothing that it or the others remember can tell. But a copy of a file
-has another handle (dfs.system.file_handle). A segment is noted, on disk, before it gets its name,
-so whatever a crash leaves,
-a segment without its note was copied here. Those of programs that note nothing are known by their first record; the
-newest one that was noted decides then.
+`SegmentNote` distinguishes a journal from a copy of it. A master started from an older copy of its data directory has
+lost votes and acknowledged entries, which Raft cannot detect. A copied file, however, has a different file handle
+(dfs.system.file_handle). Each segment's handle is durably recorded before the segment is renamed into place, so even
+after a crash, a segment without a matching note must be a copy. Segments from versions that record no handles are
+recognized by their first VOTE record and skipped; the newest remaining segment decides.
 """
 
 from __future__ import annotations
@@ -32,32 +31,32 @@ from dfs.errors import StorageCorrupt
 from dfs.system.file_handle import file_handle
 
 MAGIC = b"dRj1"
-FORMAT_FIRST = 1  # of segments that a program of level 1 reads (dfs.feature_level)
-FORMAT_NEWEST = 2  # the same records; says that the log holds what such a program does not understand
+FORMAT_FIRST = 1  # segment format that feature level 1 can read (dfs.feature_level)
+FORMAT_NEWEST = 2  # same records, but the log may hold commands that feature level 1 cannot interpret
 Entry: TypeAlias = tuple[bytes, int, int]  # command, log index, term; the shape that pysyncobj uses
 
-WAY_OUT = (  # an old copy of the directory would be worse than none: it has forgotten votes and acknowledgements
-    "replace this master as docs/admin/operating.md describes (the others have the data); do not bring back an old copy"
+RECOVERY_ADVICE = (  # an old copy is worse than an empty directory: it has lost votes and acknowledged entries
+    "replace this master as docs/admin/operating.md describes (the others have the data); do not restore an old copy"
 )
 _HEADER = struct.Struct("<4sIIBQQ")
-_CHECKED = struct.Struct("<IBQQ")  # the part of the header under the CRC
+_CHECKED = struct.Struct("<IBQQ")  # the header fields that the CRC covers
 _HEAD = struct.Struct("<HI")  # format version, salt; then the node's name in UTF-8
 HEADER_SIZE = _HEADER.size
 
 
 class Kind(enum.IntEnum):
-    """`a` and `b` of each kind are named in its comment."""
+    """The record types. Each comment gives the meaning of the fields `a` and `b`."""
 
-    ENTRY = 1  # a log index, b term; payload: the command
-    TRUNCATE = 2  # a first log index that is no more
-    VOTE = 3  # a current term, b see NOTED; payload: name of the node voted for, empty for none
-    MARK = 4  # a offset of this segment below which all is known to be on disk, b the same for the commit index
-    HEAD = 5  # a segment number, b end of the previous segment; payload: version, salt, node name
-    RESET = 6  # the log is empty from here (a checkpoint of the leader replaced it)
+    ENTRY = 1  # a: log index; b: term; payload: the command
+    TRUNCATE = 2  # a: first log index removed
+    VOTE = 3  # a: current term; b: see NOTED; payload: name of the master voted for, or empty
+    MARK = 4  # a: offset up to which this segment is known to be on disk; b: commit index, limited to durable entries
+    HEAD = 5  # a: segment number; b: end offset of the previous segment; payload: format, salt, master name
+    RESET = 6  # all earlier entries are discarded, because the leader's checkpoint replaced them
 
 
 class Record(NamedTuple):
-    """One sound record; `end` is the offset after it."""
+    """One valid record; `end` is the offset just after it."""
 
     kind: int
     a: int
@@ -73,7 +72,7 @@ def encode_record(kind: Kind, a: int, b: int, payload: bytes = b"", *, salt: int
 
 
 def parse_record(data: bytes, offset: int, salt: int) -> Record | None:
-    """Return the record at `offset`, `None` when there is none that its CRC vouches for."""
+    """Return the record at `offset`, or `None` if there is no record with a valid CRC."""
     if offset + HEADER_SIZE > len(data):
         return None
     magic, crc, size, kind, a, b = _HEADER.unpack_from(data, offset)
@@ -88,7 +87,7 @@ def parse_record(data: bytes, offset: int, salt: int) -> Record | None:
 
 @dataclass(frozen=True, slots=True)
 class SegmentHead:
-    """What a segment says of itself. `previous_end`: where the segment before it ends, tail cut off."""
+    """The header of a segment. `previous_end` is the end offset of the previous segment, excluding any torn tail."""
 
     number: int
     previous_end: int
@@ -116,10 +115,10 @@ def parse_head(data: bytes) -> SegmentHead | None:
 
 @dataclass(slots=True)
 class Replay:
-    """The log, the term and the vote as far as the segments were read. `marked`: the last MARK of the last segment.
+    """The log, term and vote reconstructed from the segments read so far.
 
-    `committed`: a log index up to which the entries are committed. `is_begun_anew`: the first entry does not follow the
-    log that was there before the first segment.
+    `marked` is the offset in the last MARK of the last segment, and `committed` the highest recorded commit index.
+    `was_emptied` means that the log was emptied, so it does not continue the log that preceded the first segment.
     """
 
     entries: list[Entry] = field(default_factory=list)
@@ -127,14 +126,14 @@ class Replay:
     vote: str | None = None
     marked: int = 0
     committed: int = 0
-    is_begun_anew: bool = False
+    was_emptied: bool = False
 
     def read_segment(self, data: bytes, head: SegmentHead, limit: int | None, where: str) -> int:
-        """Take in the records after the head; return the offset after the last one.
+        """Replay the records after the header and return the offset just after the last one.
 
-        `limit` is the known end of an older segment: every record below it must be sound. The newest segment has none:
-        a record that is not sound ends it, unless a later MARK says that its bytes were on disk once.
-        Raise `StorageCorrupt` in both cases of damage.
+        `limit` is the known end of a closed segment, below which every record must be valid. The newest segment has no
+        limit: an invalid record is a torn tail and ends it, unless a later MARK shows that those bytes had been
+        fsynced. Raise `StorageCorrupt` for either kind of corruption.
         """
         offset = head.size
         self.marked = 0
@@ -146,9 +145,9 @@ class Replay:
             offset = record.end
         if limit is not None:
             if offset != limit:
-                raise _damaged(where, offset, f"this segment is sound only below its end at {limit}")
+                raise _damaged(where, offset, f"the valid records do not end at byte {limit}, the end of the segment")
         elif (mark := _later_mark(data, offset, head.salt)) is not None:
-            raise _damaged(where, offset, f"bytes below {mark} had reached the disk")
+            raise _damaged(where, offset, f"invalid record, although the data up to byte {mark} had been fsynced")
         return offset
 
     def _take(self, record: Record, where: str, offset: int) -> None:
@@ -160,23 +159,23 @@ class Replay:
         elif kind == Kind.TRUNCATE:
             if self.entries:
                 del self.entries[max(0, index - self.entries[0][1]) :]
-            self.is_begun_anew |= not self.entries
+            self.was_emptied |= not self.entries
         elif kind == Kind.VOTE:
             try:
                 self.term, self.vote = record.a, record.payload.decode() or None
             except UnicodeDecodeError:
-                raise _damaged(where, offset, "a vote is for a name that cannot be one") from None
+                raise _damaged(where, offset, "a vote record holds a name that is not valid UTF-8") from None
         elif kind == Kind.RESET:
-            self.entries, self.is_begun_anew = [], True
+            self.entries, self.was_emptied = [], True
         elif kind == Kind.MARK:
             self.marked = record.a
-            self.committed = max(self.committed, record.b)  # older programs write 0
+            self.committed = max(self.committed, record.b)  # older versions write 0
         else:
             raise _damaged(where, offset, f"record kind {kind} is unknown; was this written by a newer version?")
 
 
 def _later_mark(data: bytes, offset: int, salt: int) -> int | None:
-    """Return the position of a sound MARK after `offset` that covers `offset`, if there is one."""
+    """Return the fsynced offset from the first valid MARK that covers `offset`, or None if there is none."""
     position = data.find(MAGIC, offset)
     while position >= 0:
         record = parse_record(data, position, salt)
@@ -189,14 +188,14 @@ def _later_mark(data: bytes, offset: int, salt: int) -> int | None:
 def _damaged(where: str, offset: int, why: str) -> StorageCorrupt:
     return StorageCorrupt(
         f"the Raft journal is damaged: {where} at byte {offset}: {why}. This master will not start, because guessing "
-        f"could undo acknowledged changes; {WAY_OUT}"
+        f"could undo acknowledged changes; {RECOVERY_ADVICE}"
     )
 
 
 class LogSums:
-    """The CRC32C of all entries from `start` (0: none) up to each one that is held.
+    """The running CRC32C of the log from index `start` (0: none), for each entry in memory.
 
-    Sums of another start say nothing about these: a master takes over those of its leader, and compares from there on.
+    Checksums with different start indexes are not comparable, so a follower adopts its leader's start.
     """
 
     def __init__(self) -> None:
@@ -204,7 +203,7 @@ class LogSums:
         self._sums = array("I")
 
     def append(self, command: bytes, index: int, term: int) -> None:
-        """Add the entry `index`; what was held from there on is no more."""
+        """Add the entry at `index`, discarding any checksums from that index on."""
         sums = self._sums
         position = index - self._first
         if position != len(sums) or not sums:
@@ -220,12 +219,12 @@ class LogSums:
         self._sums = array("I")
 
     def at(self, index: int) -> int | None:
-        """Return the sum up to and with the entry `index`, None when it is not held."""
+        """Return the checksum up to and including `index`, or None if it is not available."""
         position = index - self._first
         return self._sums[position] if 0 <= position < len(self._sums) else None
 
     def adopt(self, start: int, index: int, value: int, following: Iterable[Entry]) -> None:
-        """Go on from the sum of another master, which is `value` at `index`."""
+        """Continue from another master's checksum, which is `value` at `index`."""
         self.start, self._first, self._sums = start, index, array("I", (value,))
         for entry in following:
             self.append(*entry)
@@ -237,18 +236,18 @@ class LogSums:
             self._first += count
 
     def reset(self) -> None:
-        """Forget all: the next entry begins another log."""
+        """Discard all checksums; the next entry starts a new sequence."""
         self._begin(0)
 
 
 NOTES = "segments.json"
-NOTED = 1  # `b` of the VOTE record that a segment begins with: it was noted
+NOTED = 1  # field `b` of a segment's first VOTE record if the segment was recorded in segments.json
 SEGMENT_GLOB = "[0-9]" * 16 + ".seg"
 _START_SIZE = 4096  # bytes; a segment's first two records
 
 
 class SegmentNote(msgspec.Struct, frozen=True, kw_only=True):
-    """`handle`: in hex; empty where the file system has none. The rest: the sum of the log where the segment begins."""
+    """A segment's file handle (hex; empty if the file system has none) and the log checksum at its start."""
 
     number: int
     handle: str
@@ -269,9 +268,9 @@ def encode_notes(notes: dict[int, SegmentNote]) -> bytes:
     return msgspec.json.encode(_Notes(1, list(notes.values())))
 
 
-def read_notes(folder: Path) -> dict[int, SegmentNote]:
-    """Return the notes by segment number; none when there are none that can be read: they are a witness, no data."""
-    path = folder / NOTES
+def read_notes(directory: Path) -> dict[int, SegmentNote]:
+    """Return the notes by segment number, or none if the file is unreadable; they are not needed for recovery."""
+    path = directory / NOTES
     try:
         return {note.number: note for note in _DECODER.decode(path.read_bytes()).segments}
     except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -282,10 +281,10 @@ def handle_of(path: Path) -> str:
     return file_handle(path).hex()
 
 
-def is_copy(folder: Path, *, fsync: bool) -> bool:
-    """Whether the journal in `folder` was copied there. Without `fsync` a power cut may have taken the last notes."""
-    notes = read_notes(folder)
-    paths = sorted(folder.glob(SEGMENT_GLOB), key=str) if folder.exists() else []
+def is_copy(directory: Path, *, fsync: bool) -> bool:
+    """Return whether the journal is a copy. Without `fsync`, a power loss may have lost the newest notes."""
+    notes = read_notes(directory)
+    paths = sorted(directory.glob(SEGMENT_GLOB), key=str) if directory.exists() else []
     verdict = False
     for path in reversed(paths if notes else []):
         note = notes.get(int(path.stem))

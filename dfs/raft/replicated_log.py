@@ -1,9 +1,8 @@
-"""What the master asks of a replicated log, and how a log entry changes the state machine.
+"""The replicated log interface that the master uses, and the application of log entries to the state machine.
 
-`ReplicatedLog` is implemented by `dfs.raft.log.RaftLog` and, for tests, by
-`tests.support.doubles.memory_log`; both
-pass tests/contract/test_replicated_log.py. A command is applied whole or the master ends: it begins again from its
-checkpoint and its log, which hold all of it.
+`dfs.raft.log.RaftLog` implements `ReplicatedLog`, as does the test double `tests.support.doubles.memory_log`. Both pass
+tests/contract/test_replicated_log.py. If a command fails partway, the master exits, and on restart rebuilds its state
+from the checkpoint and the log.
 """
 
 from __future__ import annotations
@@ -20,43 +19,43 @@ from dfs.feature_level import LEVEL
 
 
 class StateMachine(Protocol):
-    """What is replicated. Deterministic; what `apply_encoded` raises ends this master: it replays the log later."""
+    """The deterministic replicated state. An exception from `apply_encoded` stops this master."""
 
     @property
     def level(self) -> int:
-        """The common level that the commands so far have raised the state to (dfs.feature_level)."""
+        """The cluster's feature level, as set by the commands applied so far (dfs.feature_level)."""
 
     def apply_encoded(self, command: bytes) -> Any:
-        """Apply one command; return its result for the proposer."""
+        """Apply one command and return its result for the proposer."""
 
     def dump(self) -> Iterator[bytes]:
-        """Yield the whole state in pieces of bounded size, each loadable in order."""
+        """Yield the whole state in pieces of bounded size, to be loaded in the same order."""
 
     def load(self, pieces: Iterable[bytes]) -> None:
-        """Replace the whole state by a dumped one; raise `StorageCorrupt` and change nothing when it is damaged."""
+        """Replace the whole state with a dump; if the dump is damaged, raise `StorageCorrupt` and change nothing."""
 
 
 class Loading(Protocol):
-    """A state on its way into a state machine that goes on meanwhile with the one it has."""
+    """An incremental load of a new state, during which the state machine keeps serving its current state."""
 
     def step(self) -> bool:
-        """Do milliseconds of work; return True when there is none. Raise `StorageCorrupt`: nothing has changed."""
+        """Do a few milliseconds of work and return True when done. `StorageCorrupt` leaves the state unchanged."""
 
     def install(self) -> None:
-        """Replace the state, at once, after the last step. Further steps clear the old one away."""
+        """Switch atomically to the new state, after the last step. Further steps free the old state."""
 
 
 @runtime_checkable
 class LoadsInSteps(Protocol):
-    """A state machine so large that loading it in one go would be taken for its death."""
+    """A state machine that loads incrementally, because a blocking load would make the master appear dead."""
 
     def begin_load(self, pieces: Iterable[bytes]) -> Loading:
-        """Return the steps that do what `StateMachine.load` does; they take the pieces one by one."""
+        """Return the incremental equivalent of `StateMachine.load`, which consumes the pieces one at a time."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogStatus:
-    """`role`: leader, follower, candidate, joining or stopped. `leader`: a name or None. Indexes are of the log."""
+    """A node's Raft status. `role` is leader, follower, candidate, joining or stopped; `leader` is a name or None."""
 
     role: str
     term: int
@@ -67,7 +66,7 @@ class LogStatus:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointFile:
-    """A checkpoint on this master's disk; it holds the log up to and with `index`. `size` in bytes."""
+    """A checkpoint on this master's disk that includes the log up to `index`. `size` is in bytes."""
 
     index: int
     size: int
@@ -76,77 +75,79 @@ class CheckpointFile:
 
 
 class Waiter(Protocol):
-    """Who waits for the log without a task: told how it ended, once, in the step of the loop that knows it."""
+    """A completion callback for a log operation. It is called at most once, and costs less than an asyncio task."""
 
     @property
     def deadline_s(self) -> float:
-        """When the wait ends whatever comes, on time.monotonic()."""
+        """The `time.monotonic()` value at which the operation times out."""
 
     @property
     def is_known(self) -> bool:
-        """Whether nobody waits any more: it was told, or has given up. A command not yet in the log never happens."""
+        """Whether the waiter has completed or was cancelled. If so, a command not yet in the log is dropped."""
 
     def ended(self, result: Any, error: DfsError | None) -> None:
-        """Take the result, or the error; must neither raise nor call the log."""
+        """Receive the result or the error. This method must not raise or call the log."""
 
 
 class ReplicatedLog(Protocol):
-    """A linearizable sequence of commands over a majority of masters. All calls from one asyncio loop."""
+    """A linearizable sequence of commands, replicated on a quorum of masters. Use it from a single asyncio loop."""
 
     async def start(self) -> None:
-        """Load what is on disk and join the others; raise `StorageCorrupt` rather than start with less."""
+        """Load the state on disk and join the cluster; raise `StorageCorrupt` rather than start with partial state."""
 
     async def propose(self, command: bytes, timeout_s: float) -> Any:
-        """Return the state machine's result once the command is committed and applied here.
+        """Return the state machine's result once the command is committed and applied locally.
 
-        Raise `NotLeader` (nothing happened, ask the leader), or `OutcomeUnknown` (it may still happen).
+        Raise `NotLeader` (the command had no effect) or `OutcomeUnknown` (it may still be committed).
         """
 
     async def read_barrier(self, timeout_s: float) -> None:
-        """Return when the local state holds all that was acknowledged before the call; the caller then reads it
-        without awaiting in between. Raise `NotLeader` or `NoQuorum`."""
+        """Wait until the local state includes every change acknowledged before the call (ReadIndex).
+
+        The caller must read the state before its next `await`. Raise `NotLeader` or `NoQuorum`.
+        """
 
     def submit(self, command: bytes, waiter: Waiter) -> None:
-        """Do what `propose` does, without a task: raise what refuses it at once, and tell `waiter` all else."""
+        """Propose a command with a callback. An immediate rejection is raised; any other outcome goes to `waiter`."""
 
     def prove(self, waiter: Waiter) -> None:
-        """Do what `read_barrier` does, likewise; the result is None."""
+        """Run `read_barrier` with a callback, in the manner of `submit`. The result is None."""
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node believes that it leads (a hint; only a proof shows it)."""
+        """Whether this node considers itself the leader. This is a hint; only a read barrier confirms it."""
 
     @property
     def levels(self) -> Mapping[str, int]:
-        """The newest level that each master's program understands, by name: of this one and of those connected."""
+        """The highest feature level supported by this master and each connected master, by name."""
 
     @property
     def disk_levels(self) -> Mapping[str, int]:
-        """The state's level on each master's disk, where no older program starts any more; as `levels`, by name."""
+        """The feature level of each master's on-disk state, by name. Older versions refuse to start on that disk."""
 
     def status(self) -> LogStatus: ...
 
     def staleness_s(self) -> float | None:
-        """Return how old the local state is at most: it holds all that was acknowledged so long ago. None: unknown.
+        """Return an upper bound on the staleness of the local state, in seconds, or None if it is unknown.
 
-        Proved without the clock of another machine, and it goes on growing when there is no leader.
+        The bound relies only on the local clock, and keeps growing while there is no leader.
         """
 
     async def hand_over(self, target: str, timeout_s: float) -> None:
-        """Let the master `target` lead; return when this one knows that it does. No change is lost or doubled.
+        """Transfer leadership to `target` and wait until it leads. No change is lost or applied twice.
 
-        Raise `NotLeader`, `InvalidArgument` (no such master), or `NoQuorum` when it did not come to it in time; then
-        this master leads on, or there is an election.
+        Raise `NotLeader`, `InvalidArgument` (no such master) or `NoQuorum` (timeout). After a timeout, either this
+        master remains the leader or an election follows.
         """
 
     async def write_checkpoint(self, timeout_s: float) -> CheckpointFile:
-        """Write the present state to disk and return when it is there; raise `DiskFailed` or `DeadlineExceeded`."""
+        """Write a checkpoint of the current state and wait for it; raise `DiskFailed` or `DeadlineExceeded`."""
 
     def checkpoint_file(self, index: int | None = None) -> CheckpointFile | None:
-        """Return the checkpoint `index` on this master's disk, or the newest one; None when it is not there."""
+        """Return the local checkpoint at `index` (default: the newest), or None if it does not exist."""
 
     async def close(self) -> None:
-        """Stop taking part; safe at any moment, as is a kill."""
+        """Shut the node down. Like a kill, this is safe at any time."""
 
 
 COMMANDS: Final = b"\x00"  # first byte of a log entry; the library's REGULAR: a msgpack list of commands follows
@@ -159,38 +160,38 @@ def encode_commands(commands: list[bytes]) -> bytes:
 
 
 def apply_entry(machine: StateMachine, entry: bytes, index: int) -> list[Any] | None:
-    """Apply the log entry `index`; return the results of its commands.
+    """Apply the log entry at `index` and return the results of its commands.
 
-    Any error must end this master before it applies anything else: the state may have half of a command.
+    After any error the master must stop before applying anything else, since a command may be partially applied.
     """
     kind = entry[:1]
     if kind == NOTHING:
         return None
     if kind != COMMANDS:
         raise StorageCorrupt(
-            f"log entry {index} has the unknown kind {kind!r}, of a newer version: upgrade this master"
+            f"log entry {index} has unknown type {kind!r} and was written by a newer version: upgrade this master"
         )
     try:
         results = [machine.apply_encoded(one) for one in _DECODER.decode(entry[1:])]
     except DfsError:
-        raise  # it says what to do
+        raise  # its message already says what to do
     except MemoryError:
         raise out_of_memory(f"applying log entry {index}") from None
     except Exception as error:
-        raise InternalError(f"applying log entry {index} raised {error!r}: a bug, report it with the log") from error
+        raise InternalError(f"applying log entry {index} raised {error!r}; report this bug with the log") from error
     check_level(machine)
     return results
 
 
 def check_level(machine: StateMachine) -> None:
-    """Raise `VersionMismatch` for a state that this program does not understand."""
+    """Raise `VersionMismatch` if the state has a feature level that this version does not support."""
     if machine.level > LEVEL:
         raise VersionMismatch(
-            f"the cluster's level is {machine.level}, and this program knows {LEVEL}: upgrade this master"
+            f"the cluster's feature level is {machine.level}, but this version supports {LEVEL}: upgrade this master"
         )
 
 
 def out_of_memory(doing: str) -> DfsError:
     return InternalError(
-        f"no memory for {doing}; free some, or give this master more, and start it again: nothing is lost"
+        f"out of memory while {doing}; make more memory available and restart this master. No data was lost"
     )

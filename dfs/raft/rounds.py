@@ -1,4 +1,4 @@
-"""Numbered rounds of questions to the other masters, and the age of a state that follows from their answers."""
+"""Numbered rounds of quorum requests (pre-vote and ReadIndex), and the staleness bound derived from them."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections import deque
 
 
 class Round:
-    """One question at a time to `peer_count` others; the asker itself counts as one answer.
+    """A quorum counter for one request at a time to `peer_count` peers. The sender counts as one reply.
 
-    Answers to an earlier round, and second answers of a peer, are not counted.
+    Replies to an earlier round and duplicate replies are ignored.
     """
 
     def __init__(self, peer_count: int) -> None:
@@ -26,7 +26,7 @@ class Round:
 
     @property
     def answered(self) -> frozenset[str]:
-        """Who has answered the current round, or made up the majority of the last one."""
+        """The peers that have replied in the current round, or that formed the quorum of the last one."""
         return frozenset(self._answered)
 
     def answer(self, peer: str, number: int) -> None:
@@ -34,7 +34,7 @@ class Round:
             self._answered.add(peer)
 
     def take(self) -> bool:
-        """Return True once, when a majority has answered: the round is over then."""
+        """Close the round and return True if a quorum has replied. This returns True at most once per round."""
         if self.is_open and len(self._answered) + 1 >= self._quorum:
             self.is_open = False
             return True
@@ -45,27 +45,28 @@ class Round:
 
 
 ASK_INTERVAL_S = 0.25
-QUESTIONS_MAX = 64  # unanswered ones, and answers that are not applied yet
+QUERIES_MAX = 64  # limit on remembered queries, and on replies whose commit index is not yet applied
 
 
 class StateAge:
-    """How old the applied state is at most, proved by this machine's clock alone.
+    """An upper bound on the staleness of the applied state, based only on the local clock.
 
-    A follower asks; the leader begins a round after that, a majority confirms it, and the answer names the commit index
-    of then. Whatever was acknowledged before the question is in the log up to there: once it is applied here, the state
-    is as of the moment of the question. No clock of another machine, no delay and no pause can make that wrong, nor can
-    a sleep of this machine: times are those of `dfs.clock.boot_s`, which goes on meanwhile. Only a virtual machine that
+    A follower sends a query. The leader then confirms its leadership with a quorum and replies with its commit index,
+    which covers every change acknowledged before the query. Once the follower has applied that index, its state is at
+    least as recent as the time of the query. Clock skew, message delays and process pauses cannot invalidate the bound.
+    Neither can a system suspend, because `dfs.clock.boot_s` counts suspended time. A virtual machine frozen by its
+    hypervisor, however, cannot detect the lost time.
     is frozen from outside cannot notice.
     """
 
     def __init__(self) -> None:
         self._number = 0
-        self._asked: deque[tuple[int, float]] = deque(maxlen=QUESTIONS_MAX)  # number, when
-        self._answered: deque[tuple[int, float]] = deque(maxlen=QUESTIONS_MAX)  # commit index, when it was asked for
+        self._asked: deque[tuple[int, float]] = deque(maxlen=QUERIES_MAX)  # (query number, time sent)
+        self._answered: deque[tuple[int, float]] = deque(maxlen=QUERIES_MAX)  # (commit index, time of the query)
         self._as_of_s: float | None = None
 
-    def question_due(self, now_s: float) -> int | None:
-        """Return the number to ask under now, None when it is not yet time."""
+    def query_due(self, now_s: float) -> int | None:
+        """Return the number for a query to send now, or None if none is due."""
         if self._asked and now_s - self._asked[-1][1] < ASK_INTERVAL_S:
             return None
         self._number += 1
@@ -73,21 +74,21 @@ class StateAge:
         return self._number
 
     def answered(self, number: int, commit_index: int) -> None:
-        """Take an answer in; earlier questions are not worth one any more. The latest stays, for the interval."""
+        """Record the leader's reply to query `number`; a reply to an unknown query is ignored."""
         asked_s = next((when for one, when in self._asked if one == number), None)
         if asked_s is not None:
             self._answered.append((commit_index, asked_s))
 
     def proved(self, as_of_s: float) -> None:
-        """Note that the applied state holds all that was acknowledged before `as_of_s`."""
+        """Record that the applied state includes every change acknowledged before `as_of_s`."""
         self._as_of_s = as_of_s if self._as_of_s is None else max(self._as_of_s, as_of_s)
 
     def applied(self, index: int) -> None:
-        """Note how far the log is applied."""
+        """Advance the bound using the replies whose commit index is at or below the applied `index`."""
         while self._answered and self._answered[0][0] <= index:
             self.proved(self._answered.popleft()[1])
 
     def staleness_s(self, now_s: float, applied_index: int) -> float | None:
-        """Return how old the state is at most, None when nothing is known."""
+        """Return the upper bound on staleness in seconds, or None if it is unknown."""
         self.applied(applied_index)
         return None if self._as_of_s is None else max(0.0, now_s - self._as_of_s)

@@ -1,7 +1,7 @@
-"""The connections among the masters: which one is reached by which link, dialling, accepting, and silent links.
+"""The connections between masters: dialing, accepting, keepalives and routing of messages by master name.
 
-Of two masters the one with the greater name dials. Nothing leaves before the journal records that it depends on are
-durable. Only the configured address is bound.
+Of any two masters, the one with the greater name dials. A message is sent only after the journal records it depends on
+are durable. The listener binds only the configured address.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from dfs.net.resolver import NAMES
 from dfs.net.sockets import NAME_WAIT_S, bind_error, listening_place, name_error, split_bind_address
 from dfs.raft.journal import Journal
 from dfs.raft.link import Link, LinkSession, pack_name
-from dfs.raft.wire import ABOUT_LEADERSHIP, Life, Ping, RaftMessage, Refused, encode_raft
+from dfs.raft.wire import READ_INDEX_MESSAGES, Life, Ping, RaftMessage, Refused, encode_raft
 
 if TYPE_CHECKING:
     from dfs.raft.message_filter import MessageFilter
 
-CONNECT_TIMEOUT_S = 0.5  # a lost SYN is sent again sooner than the kernel would
-RETRY_MIN_S, RETRY_MAX_S = 0.05, 0.15  # between two attempts to reach a master
-REFUSED_RETRY_S = 2.0  # after a refusal by either side, or a bug: a person must act first
-HUNG_UP_MAX = 3  # times in a row that a master closes a connection without a word: then that is a refusal, too
-SAY_AGAIN_S = 60.0  # between two lines in the log about the same refusal
-PING_AFTER_S = 0.25  # of silence
-UNPROVED_LINKS_MAX = 64  # accepted connections that have not authenticated
-CLOSING_TURNS = 8  # of the loop: accepted, made, aborted, lost, with some to spare
+CONNECT_TIMEOUT_S = 0.5  # retries a lost SYN sooner than the kernel would
+RETRY_MIN_S, RETRY_MAX_S = 0.05, 0.15  # between connection attempts
+REFUSED_RETRY_S = 2.0  # backoff after a rejection by either side or a bug, which need operator action
+HUNG_UP_MAX = 3  # this many consecutive connections closed without a message count as a rejection
+LOG_REPEAT_S = 60.0  # minimum interval between log lines about the same rejection
+PING_AFTER_S = 0.25  # idle time before a keepalive
+PENDING_LINKS_MAX = 64  # accepted connections that have not authenticated
+CLOSING_TURNS = 8  # event loop iterations for a connection to be accepted, established, aborted and lost, plus margin
 
 _log = get_logger(__name__)
 
 
 class RaftTransport:
-    """Links by the name of the other master."""
+    """The links to the other masters, by name."""
 
     def __init__(self, *, name: str, peers: Mapping[str, str], key: bytes, dead_after_s: float) -> None:
         self._name, self._address, self._key = name, peers[name], key
@@ -47,13 +47,13 @@ class RaftTransport:
             pack_name(member)
         self._dead_after_s = dead_after_s
         self._links: dict[str, Link] = {}
-        self._unproved: set[Link] = set()  # or not welcome
-        self._dial_after_s: dict[str, float] = {}  # by peer: a person must act first
-        self._hung_up: dict[str, int] = {}  # how often in a row a master closed a connection without a word
-        self._said: dict[tuple[str, str], float] = {}  # refusals in the log: by peer and reason, when
+        self._pending_links: set[Link] = set()  # unauthenticated or not accepted
+        self._dial_after_s: dict[str, float] = {}  # end of the backoff, by peer
+        self._hung_up: dict[str, int] = {}  # consecutive connections that a peer closed without a message
+        self._logged_at_s: dict[tuple[str, str], float] = {}  # when each (peer, rejection) was last logged
         self._server: asyncio.Server | None = None
         self._dialers: list[asyncio.Task[None]] = []
-        self._missing: dict[str, asyncio.Event] = {}  # set while a master that this one dials has no link
+        self._missing: dict[str, asyncio.Event] = {}  # set while a peer that this master dials is disconnected
         self.filter: MessageFilter
         self._journal: Journal
         self._on_messages: Callable[[], None] = lambda: None
@@ -69,12 +69,12 @@ class RaftTransport:
 
     @property
     def durable(self) -> int:
-        """The last journal record on disk: what waits for it may leave."""
+        """The sequence number of the last journal record on disk. Messages that depend on it may be sent."""
         return self._journal.durable
 
-    async def start(self, judge: MessageFilter, journal: Journal, on_messages: Callable[[], None]) -> None:
-        """Listen and dial; raise `ConfigError` when the address cannot be bound."""
-        self.filter, self._journal, self._on_messages = judge, journal, on_messages
+    async def start(self, message_filter: MessageFilter, journal: Journal, on_messages: Callable[[], None]) -> None:
+        """Start listening and dialing; raise `ConfigError` if the address cannot be bound."""
+        self.filter, self._journal, self._on_messages = message_filter, journal, on_messages
         loop = asyncio.get_running_loop()
         place, port = listening_place(self._address), split_bind_address(self._address)[1]
         try:
@@ -93,21 +93,21 @@ class RaftTransport:
             dialer.cancel()
         if self._server is not None:
             self._server.close()
-        for link in [*self._links.values(), *self._unproved]:
+        for link in [*self._links.values(), *self._pending_links]:
             link.abort()
 
     async def drain(self) -> None:
-        """Let connections that were just being made when `close` was called be made and dropped, not leaked."""
+        """Let connections that were being established during `close` finish and be dropped, so that none leaks."""
         for _ in range(CLOSING_TURNS):
             await asyncio.sleep(0)
 
     def _accept(self) -> Link:
         link = Link(self, LinkSession(self._key, self._name, self._members, None))
-        if len(self._unproved) >= UNPROVED_LINKS_MAX:
-            oldest = min(self._unproved, key=lambda other: other.received_at_s)
+        if len(self._pending_links) >= PENDING_LINKS_MAX:
+            oldest = min(self._pending_links, key=lambda other: other.received_at_s)
             oldest.abort()
-            self._unproved.discard(oldest)
-        self._unproved.add(link)
+            self._pending_links.discard(oldest)
+        self._pending_links.add(link)
         if self._is_closed:
             link.abort()
         return link
@@ -118,22 +118,22 @@ class RaftTransport:
             try:
                 if time.monotonic() >= self._dial_after_s.get(peer, 0.0):
                     await self._dial(peer)
-            except Exception:  # noqa: BLE001 - the root of a task: without it these two masters never meet again
+            except Exception:  # noqa: BLE001 - task entry point: if it ended, these two masters would never reconnect
                 _log.exception("raft_dial_failed", peer=peer)
-                self._wait_with(peer)
+                self._back_off(peer)
             await asyncio.sleep(RETRY_MIN_S + draw() * (RETRY_MAX_S - RETRY_MIN_S))
 
-    def _wait_with(self, peer: str) -> None:
+    def _back_off(self, peer: str) -> None:
         self._dial_after_s[peer] = time.monotonic() + REFUSED_RETRY_S
 
     async def _dial(self, peer: str) -> None:
-        """Connect and wait until the link is welcome or has failed. Of a name's addresses each gets its turn."""
+        """Connect and wait until the link is accepted or has failed. Failures rotate through the host's addresses."""
         host, port = split_bind_address(self._addresses[peer])
         loop = asyncio.get_running_loop()
         try:
             place = (await NAMES.places_soon(host, NAME_WAIT_S))[0]
         except (OSError, UnicodeError) as error:
-            if self._is_news(peer, "name"):
+            if self._is_new(peer, "name"):
                 _log.warning("raft_name_failed", peer=peer, reason=name_error(self._addresses[peer], error).message)
             return
         link = Link(self, LinkSession(self._key, self._name, self._members, peer))
@@ -146,18 +146,18 @@ class RaftTransport:
             NAMES.failed(host, place)
             return
         finally:
-            if not link.is_welcome:
+            if not link.is_accepted:
                 link.abort()
-        self._hung_up[peer] = 0 if link.is_welcome else self._hung_up.get(peer, 0) + 1
+        self._hung_up[peer] = 0 if link.is_accepted else self._hung_up.get(peer, 0) + 1
         if self._hung_up[peer] >= HUNG_UP_MAX:
-            self._wait_with(peer)
+            self._back_off(peer)
 
     def link_up(self, link: Link) -> None:
-        """Introduce this master; the link counts once the other one has done so, too."""
+        """Send this master's `Life` after the handshake. The link is used once the peer's `Life` is accepted."""
         if self._is_closed:
             link.abort()
         elif link.introduces_itself:
-            self._unproved.add(link)
+            self._pending_links.add(link)
             link.queue(0, encode_raft(self.filter.introduction()))
             link.flush(self.durable)
         else:
@@ -169,24 +169,24 @@ class RaftTransport:
             self._welcome(link, life)
             return
         reason, why = refusal
-        self._unproved.add(link)
+        self._pending_links.add(link)
         link.failure = AuthenticationFailed(why)
         self.link_refused(link, why)
         if life is not None:
             link.queue(0, encode_raft(Refused(self._journal.term, reason, why)))
             link.flush(self.durable)
-        asyncio.get_running_loop().call_later(REFUSED_RETRY_S, link.abort)  # while it is open the other does not dial
+        asyncio.get_running_loop().call_later(REFUSED_RETRY_S, link.abort)  # keeps the peer from redialing until then
 
     def link_refused(self, link: Link, why: str) -> None:
-        """Hear that this master does not listen to another one."""
-        self._wait_with(link.peer)
-        if self._is_news(link.peer, why):
+        """Back off and log a warning after this master has rejected a peer."""
+        self._back_off(link.peer)
+        if self._is_new(link.peer, why):
             _log.warning("raft_link_refused", peer=link.peer, address=link.address, why=why)
 
     def refused_by(self, peer: str, why: str) -> None:
-        """Hear that a master does not listen to this one."""
-        self._wait_with(peer)
-        if self._is_news(peer, why):
+        """Back off, log an error and disconnect after a peer has rejected this master."""
+        self._back_off(peer)
+        if self._is_new(peer, why):
             _log.error("raft_refused", peer=peer, why=why)
         self.drop(peer)
 
@@ -194,14 +194,14 @@ class RaftTransport:
         if peer in self._links:
             self._links[peer].abort()
 
-    def _is_news(self, peer: str, why: str) -> bool:
+    def _is_new(self, peer: str, why: str) -> bool:
         now = time.monotonic()
-        self._said = {key: at_s for key, at_s in self._said.items() if now - at_s < SAY_AGAIN_S}
-        return self._said.setdefault((peer, why), now) == now
+        self._logged_at_s = {key: at_s for key, at_s in self._logged_at_s.items() if now - at_s < LOG_REPEAT_S}
+        return self._logged_at_s.setdefault((peer, why), now) == now
 
     def _welcome(self, link: Link, life: Life | None) -> None:
         peer = link.peer
-        self._unproved.discard(link)
+        self._pending_links.discard(link)
         link.welcome()
         old = self._links.pop(peer, None)
         if old is not None:
@@ -215,7 +215,7 @@ class RaftTransport:
         self._on_messages()
 
     def link_down(self, link: Link) -> None:
-        self._unproved.discard(link)
+        self._pending_links.discard(link)
         if self._links.get(link.peer) is link:
             del self._links[link.peer]
             if link.peer in self._missing:
@@ -230,25 +230,23 @@ class RaftTransport:
     def link_messages(self, link: Link, messages: list[RaftMessage]) -> None:
         if not messages or self._is_closed:
             return
-        if not link.is_welcome and link.failure is None:
+        if not link.is_accepted and link.failure is None:
             first = messages.pop(0)
             if not isinstance(first, Life):
-                raise ProtocolError(
-                    f"master {link.peer} did not introduce itself; do all masters run the same version?"
-                )
+                raise ProtocolError(f"master {link.peer} did not identify itself; do all masters run the same version?")
             self._meet(link, first)
         peer = link.peer
         if self._links.get(peer) is not link:
-            return  # refused, or an old link of a master that has connected anew
-        if len(messages) == 1 and type(messages[0]) in ABOUT_LEADERSHIP:
+            return  # rejected, or superseded by a newer link to the same master
+        if len(messages) == 1 and type(messages[0]) in READ_INDEX_MESSAGES:
             self.filter.received(peer, messages[0])
-            return  # it is answered, and nothing follows from it for journal and engine
+            return  # ReadIndex messages are answered directly and give the journal and the engine no work
         for message in messages:
             self.filter.received(peer, message)
         self._on_messages()
 
     def put(self, peer: str, message: RaftMessage, needed: int) -> bool:
-        """Queue a message that may leave when journal record `needed` is durable."""
+        """Queue a message until journal record `needed` is durable; return False if the peer is disconnected."""
         link = self._links.get(peer)
         if link is None:
             return False
@@ -256,7 +254,7 @@ class RaftTransport:
         return True
 
     def say(self, peer: str, message: RaftMessage) -> bool:
-        """Send a message that speaks of the term alone, without waiting for a `flush`; return False without a link."""
+        """Send a message that depends only on the term, without waiting for `flush`; return False if disconnected."""
         link = self._links.get(peer)
         if link is None:
             return False
@@ -274,12 +272,12 @@ class RaftTransport:
                 link.flush(self.durable)
 
     def backlog(self, peer: str) -> int:
-        """Return how many bytes wait for a master."""
+        """Return the number of bytes queued for a peer."""
         link = self._links.get(peer)
         return 0 if link is None else link.backlog
 
     def check_links(self) -> None:
-        """Drop silent links, say something on idle ones."""
+        """Close unresponsive links, and queue keepalives on idle ones."""
         now = time.monotonic()
         for peer, link in list(self._links.items()):
             if now - link.received_at_s > self._dead_after_s:

@@ -1,10 +1,10 @@
-"""What masters say to each other about the Raft log, and how it is encoded.
+"""The Raft messages that masters exchange, and their encoding.
 
-A body is a msgpack array of messages, each a tagged array that is checked against its type.
+A frame body is a msgpack array of messages. Each message is a tagged array, validated against its type.
 
-How it grows: a message may get further fields at its end, with a default; older programs ignore them. A new kind of
-message gets the next tag; programs from level 2 on skip tags that they do not know (those before refuse the link, so
-nothing new is said to them: dfs.raft.link tells who knows what).
+Compatibility: a message may gain trailing fields with defaults, which older versions ignore. A new message type takes
+the next tag. Versions from feature level 2 on skip unknown tags. Level 1 versions drop the connection instead, so they
+must not be sent new types; the handshake in dfs.raft.link identifies them.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from dfs.feature_level import LEVEL_FIRST
 
 
 class RaftMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Every message begins with the sender's current term."""
+    """The base of all messages. The first field is the sender's current term."""
 
     term: int
 
 
 class Append(RaftMessage, frozen=True, tag=1):
-    """Entries (command, index, term) that follow the entry `previous_index`; empty to tell the commit index.
+    """AppendEntries: the (command, index, term) entries that follow `previous_index`, or none for a heartbeat.
 
-    `serial` counts what the leader sent to this follower; replies name it. `sum`: the leader's running checksum of the
-    log from `sum_start` up to `previous_index` (dfs.raft.records); without a start there is none.
+    `serial` numbers the leader's messages to this follower, and replies echo it. `sum` is the leader's running log
+    checksum from `sum_start` to `previous_index` (see dfs.raft.records); a `sum_start` of 0 means no checksum.
     """
 
     serial: int
@@ -43,7 +43,7 @@ class Append(RaftMessage, frozen=True, tag=1):
 
 
 class AppendPiece(RaftMessage, frozen=True, tag=2):
-    """A piece of the leader's checkpoint `index`, for a follower that is behind the log."""
+    """InstallSnapshot: a piece of the checkpoint at `index`, for a follower that needs compacted entries."""
 
     serial: int
     commit_index: int
@@ -54,7 +54,7 @@ class AppendPiece(RaftMessage, frozen=True, tag=2):
 
 
 class AppendReply(RaftMessage, frozen=True, tag=3):
-    """The follower holds, on disk, what is below `next_index`; or asks for it from there (`is_reset`)."""
+    """A follower's reply: all entries below `next_index` are on its disk, or (`is_reset`) resend from there."""
 
     serial: int
     next_index: int
@@ -63,7 +63,7 @@ class AppendReply(RaftMessage, frozen=True, tag=3):
 
 
 class RequestVote(RaftMessage, frozen=True, tag=4):
-    """`is_forced`: the leader itself asked for this election, so a live leader is no reason to refuse."""
+    """A vote request. `is_forced` marks a leadership transfer, so voters grant it despite a live leader."""
 
     last_index: int
     last_term: int
@@ -71,11 +71,11 @@ class RequestVote(RaftMessage, frozen=True, tag=4):
 
 
 class Vote(RaftMessage, frozen=True, tag=5):
-    """A vote in `term`, which is on the voter's disk."""
+    """A granted vote in `term`, sent only after it is on the voter's disk."""
 
 
 class PreVote(RaftMessage, frozen=True, tag=6):
-    """Would you vote for me in `wanted_term`? Changes nothing at either side."""
+    """A query whether the recipient would grant a vote in `wanted_term`. It changes no state on either side."""
 
     round: int
     wanted_term: int
@@ -84,48 +84,49 @@ class PreVote(RaftMessage, frozen=True, tag=6):
 
 
 class PreVoteReply(RaftMessage, frozen=True, tag=7):
-    """Whether I would; an answer to the round that is named."""
+    """The reply to the `PreVote` with the same round number."""
 
     round: int
     is_granted: bool
 
 
 class ReadRound(RaftMessage, frozen=True, tag=8):
-    """Am I still your leader?"""
+    """A ReadIndex request: the leader asks a follower to confirm its leadership."""
 
     round: int
 
 
 class ReadRoundReply(RaftMessage, frozen=True, tag=9):
-    """You are, as far as I know at this moment."""
+    """A follower's confirmation that it knows no term higher than the leader's."""
 
     round: int
 
 
 class StaleTerm(RaftMessage, frozen=True, tag=10):
-    """You spoke in an older term than `term`."""
+    """The reply to a message with an outdated term; `term` is the current one."""
 
 
 class TakeOver(RaftMessage, frozen=True, tag=11):
-    """The leader hands over: start an election now."""
+    """TimeoutNow: the leader asks the recipient to start an election immediately."""
 
 
 class Ping(RaftMessage, frozen=True, tag=12):
-    """Nothing to say, but alive. The first words on a link, and of a master that has been silent."""
+    """A keepalive, sent on an idle connection."""
 
-    level: int = LEVEL_FIRST  # the newest that the sender's program understands
+    level: int = LEVEL_FIRST  # the highest feature level that the sender supports
 
 
 class JoinQuery(RaftMessage, frozen=True, tag=13):
-    """This master's disk is empty: what do you know? (dfs.raft.membership). `round` cannot be guessed."""
+    """A non-member's request for the recipient's status (see dfs.raft.membership). `round` starts at random."""
 
     round: int
 
 
 class JoinReply(RaftMessage, frozen=True, tag=14):
-    """`standing`: a `membership.PeerStatus`. `last_index`: the end of the log; what the sender says is on its disk.
+    """The reply to a `JoinQuery`, sent only after the state it reports is on disk.
 
-    `has_log`: it holds entries, or has heard of a term: of no member only a copy does, or one that was joining.
+    `standing` is a `membership.PeerStatus`, and `last_index` the end of the log. `has_log` means that the sender holds
+    entries, which for a non-member implies a copied data directory or an interrupted join.
     """
 
     round: int
@@ -136,9 +137,9 @@ class JoinReply(RaftMessage, frozen=True, tag=14):
 
 
 class AgeQuery(RaftMessage, frozen=True, tag=15):
-    """A follower asks how far the log was committed at a moment after its question.
+    """A follower's request for a commit index confirmed after the request, to bound the staleness of its state.
 
-    It asks several times a second, so it also says which `level` the state on its disk has.
+    It is sent several times a second, so it also reports the feature `level` of the state on the follower's disk.
     """
 
     number: int
@@ -146,19 +147,19 @@ class AgeQuery(RaftMessage, frozen=True, tag=15):
 
 
 class AgeReply(RaftMessage, frozen=True, tag=16):
-    """The leader proved, after `number` was asked, that it led; all that was acknowledged is in the log up to
-    `commit_index`."""
+    """The reply to `AgeQuery` `number`: all changes acknowledged before the query are at or below `commit_index`."""
 
     number: int
     commit_index: int
 
 
 class Life(RaftMessage, frozen=True, tag=17):
-    """The first word on a link: who speaks. `disk`: the id of its folder, which a copy or a new disk does not share.
+    """The first message on a connection, which identifies the sender's process and disk.
 
-    `generation`: how many disks this master has had, as far as it knows. `level`: the newest that its program
-    understands. `masters`: generation and disk of the others, by name; an empty disk is not known. `run`: a number that
-    each process draws at its start (0: an older program); `begun`: the term and the end of the log on its disk then.
+    `disk` is the ID of its data directory; a copy or a new disk gets a different one. `generation` counts the disks
+    that this master is known to have had. `level` is the highest feature level it supports. `masters` maps the other
+    masters to (generation, disk ID), with an empty ID if unknown. `run` is a random number generated at process start
+    (0 from older versions), and `begun` the (term, last log index) found on disk at that time.
     """
 
     last_index: int
@@ -172,20 +173,20 @@ class Life(RaftMessage, frozen=True, tag=17):
 
 
 class Refusal(enum.IntEnum):
-    """Why a master is not spoken to."""
+    """The reason why a master's connection is rejected."""
 
     OTHER = 0
-    SET_BACK = 1  # its disk has forgotten what it said
+    SET_BACK = 1  # its disk was rolled back and has lost acknowledged state
 
 
 class Refused(RaftMessage, frozen=True, tag=18):
-    """The last word on a link: why there will be none before a person acts."""
+    """The last message on a rejected connection, with a reason that an operator must resolve."""
 
     reason: int
     text: str
 
 
-ABOUT_LEADERSHIP: Final = (ReadRound, ReadRoundReply)  # said for each lone read: they are to cost little
+READ_INDEX_MESSAGES: Final = (ReadRound, ReadRoundReply)  # sent for every unbatched read, so they get a fast path
 _KINDS: Final = RaftMessage.__subclasses__()
 _ANY_KIND: Any = functools.reduce(operator.or_, _KINDS)
 _ENCODER = msgspec.msgpack.Encoder()
@@ -199,16 +200,16 @@ def encode_raft(message: RaftMessage) -> bytes:
     return _ENCODER.encode(message)
 
 
-ALONE: Final = b"\xdd\0\0\0\x01"  # before one encoded message: the body of a frame that holds nothing else
+SINGLE_MESSAGE_HEADER: Final = b"\xdd\0\0\0\x01"  # msgpack array header for a body with exactly one message
 
 
 def join_bodies(encoded: list[bytes]) -> bytes:
-    """Return the body that holds these encoded messages: a msgpack array32."""
+    """Return a frame body (a msgpack array32) that holds the encoded messages."""
     return b"".join((b"\xdd", len(encoded).to_bytes(4, "big"), *encoded))
 
 
 def decode_body(body: bytes) -> list[RaftMessage]:
-    """Return the messages of a body, but those of kinds that only newer programs know; raise `ProtocolError`."""
+    """Decode a frame body, skipping message types from newer versions; raise `ProtocolError` if it is malformed."""
     try:
         return _DECODER.decode(body)
     except msgspec.DecodeError as error:
@@ -216,11 +217,11 @@ def decode_body(body: bytes) -> list[RaftMessage]:
     try:
         return [_ONE_DECODER.decode(raw) for raw in _RAW_DECODER.decode(body) if not _is_newer(raw)]
     except msgspec.DecodeError:
-        raise ProtocolError(f"a Raft message cannot be read ({why}); do all masters run the same version?") from None
+        raise ProtocolError(f"cannot decode a Raft message ({why}); do all masters run the same version?") from None
 
 
 def _is_newer(message: msgspec.Raw) -> bool:
-    """Whether a message has a tag that this program does not know."""
+    """Return whether a message has a tag that this version does not know."""
     fields = _RAW_DECODER.decode(message)
     tag = msgspec.msgpack.decode(fields[0]) if fields else None
     return type(tag) is int and tag > 0 and tag not in _TAGS

@@ -1,4 +1,4 @@
-"""Does a master that lost its disk come back without undoing anything? Three real logs on loopback in one loop."""
+"""Tests that a master that lost its disk rejoins without losing changes, using real Raft nodes on loopback."""
 
 from __future__ import annotations
 
@@ -14,13 +14,11 @@ from dfs.raft import engine
 from dfs.raft.journal import Journal
 from tests.support.raft.group import RaftGroup, run_group, wait_until
 
-QUIET_S = 2.5 * RaftGroup.ELECTION_TIMEOUT_S[1]  # an election that can happen does
 
-
-def test_a_new_cluster_waits_for_all_its_masters_and_then_for_a_majority_only() -> None:
+def test_new_cluster_needs_all_masters_once_and_then_a_quorum() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start("m1", "m2")
-        await asyncio.sleep(QUIET_S)
+        await group.until_join_rounds("m1", "m2")
         assert [log.status().role for log in group.logs.values()] == ["joining", "joining"]
         await group.start("m3")
         await group.propose(b"one")
@@ -33,7 +31,7 @@ def test_a_new_cluster_waits_for_all_its_masters_and_then_for_a_majority_only() 
     run_group(scenario)
 
 
-def test_a_master_that_lost_its_disk_comes_back_and_counts_again() -> None:
+def test_master_that_lost_its_disk_rejoins_and_votes() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         commands = [b"%d" % number for number in range(50)]
@@ -51,7 +49,7 @@ def test_a_master_that_lost_its_disk_comes_back_and_counts_again() -> None:
     run_group(scenario)
 
 
-def test_it_comes_back_from_a_checkpoint_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_master_rejoins_from_a_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "KEEP_ENTRIES", 5)
 
     async def scenario(group: RaftGroup) -> None:
@@ -65,7 +63,7 @@ def test_it_comes_back_from_a_checkpoint_too(monkeypatch: pytest.MonkeyPatch) ->
             assert written.index >= 40
             assert log.checkpoint_file() is not None
         await wait_until(
-            lambda: all(log.node.journal.first_index > 30 for log in group.logs.values()), "the logs are cut"
+            lambda: all(log.node.journal.first_index > 30 for log in group.logs.values()), "the logs are compacted"
         )
         await group.lose_disk("m3")
         await group.start("m3")
@@ -78,7 +76,7 @@ def test_it_comes_back_from_a_checkpoint_too(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_an_empty_master_does_not_elect_a_leader_that_lacks_acknowledged_changes() -> None:
-    """m1 and m2 acknowledged a change that m3 never saw. m2 loses its disk and m1 its life: m3 must not lead."""
+    """m1 and m2 acknowledged a change that m3 never saw. m2 loses its disk and m1 crashes: m3 must not be elected."""
 
     async def scenario(group: RaftGroup) -> None:
         await group.start()
@@ -90,7 +88,7 @@ def test_an_empty_master_does_not_elect_a_leader_that_lacks_acknowledged_changes
         await group.crash("m1")
         await group.lose_disk("m2")
         await group.start("m2", "m3")
-        await asyncio.sleep(QUIET_S)
+        await asyncio.gather(group.until_join_rounds("m2"), group.until_campaigns("m3"))
         assert not any(log.is_leader for log in group.logs.values())
         assert group.logs["m2"].status().role == "joining"
         assert group.machines["m2"].commands == []
@@ -102,7 +100,7 @@ def test_an_empty_master_does_not_elect_a_leader_that_lacks_acknowledged_changes
     run_group(scenario)
 
 
-def test_two_empty_masters_of_three_do_not_found_a_new_cluster_over_the_third() -> None:
+def test_two_empty_masters_do_not_bootstrap_over_the_third() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"dear")
@@ -112,28 +110,28 @@ def test_two_empty_masters_of_three_do_not_found_a_new_cluster_over_the_third() 
         await group.lose_disk("m1")
         await group.lose_disk("m2")
         await group.start()
-        await asyncio.sleep(QUIET_S)
+        await asyncio.gather(group.until_join_rounds("m1", "m2"), group.until_campaigns("m3"))
         assert [group.logs[name].status().role for name in ("m1", "m2")] == ["joining", "joining"]
         assert not any(log.is_leader for log in group.logs.values())
-        assert group.machines["m3"].commands in ([], [b"dear"])  # what is committed is known with a leader only
+        assert group.machines["m3"].commands in ([], [b"dear"])  # without a leader the commit index may be stale
 
     run_group(scenario)
 
 
-def test_a_kill_while_it_catches_up_makes_no_member_of_it() -> None:
+def test_kill_during_catch_up_does_not_grant_membership() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         for number in range(20):
             await group.propose(b"%d" % number)
         await group.lose_disk("m2")
         await group.start("m2")
-        await wait_until(lambda: group.logs["m2"].node.journal.last_index > 1, "it takes entries")
-        (group.folder / "m2" / "raft" / "member").unlink(missing_ok=True)  # as if it had died before
+        await wait_until(lambda: group.logs["m2"].node.journal.last_index > 1, "m2 receives entries")
+        (group.directory / "m2" / "raft" / "member").unlink(missing_ok=True)  # as if it had crashed before joining
         await group.crash("m2")
         await group.crash("m1")
         await group.start("m2")
-        await asyncio.sleep(QUIET_S)
-        assert group.logs["m2"].status().role == "joining", "m1 has not told its term"
+        await group.until_join_rounds("m2")
+        assert group.logs["m2"].status().role == "joining", "m1 has not reported its term"
         await group.start("m1")
         await group.until_members()
         await group.propose(b"end")
@@ -142,20 +140,20 @@ def test_a_kill_while_it_catches_up_makes_no_member_of_it() -> None:
     run_group(scenario)
 
 
-def test_a_journal_that_vanished_from_under_the_marker_is_refused() -> None:
+def test_member_without_a_journal_is_rejected() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"one")
         await group.until_members()
         await group.crash("m2")
-        shutil.rmtree(group.folder / "m2" / "raft" / "log")
-        with pytest.raises(StorageCorrupt, match="there is none any more"):
+        shutil.rmtree(group.directory / "m2" / "raft" / "log")
+        with pytest.raises(StorageCorrupt, match="the journal is missing"):
             await group.start("m2")
 
     run_group(scenario)
 
 
-def test_a_journal_that_a_checkpoint_had_just_replaced_when_the_power_failed_is_sound() -> None:
+def test_journal_reset_just_before_a_power_loss_is_valid() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         commands = [b"%d" % number for number in range(20)]
@@ -168,9 +166,9 @@ def test_a_journal_that_a_checkpoint_had_just_replaced_when_the_power_failed_is_
         assert checkpoint is not None
         assert checkpoint.index == node.journal.last_index, "nothing is lost that m2 has acknowledged"
         await group.crash("m2")
-        journal = Journal(group.folder / "m2" / "raft" / "log", name="m2", fsync=False)
+        journal = Journal(group.directory / "m2" / "raft" / "log", name="m2", fsync=False)
         journal.attach(lambda *_: None, lambda: None, pytest.fail)
-        journal.reset()  # and none of the entries that come next
+        journal.reset()  # without the two entries that would follow
         journal.close()
         await group.start("m2")
         await group.crash("m1")
@@ -180,7 +178,7 @@ def test_a_journal_that_a_checkpoint_had_just_replaced_when_the_power_failed_is_
     run_group(scenario)
 
 
-def test_the_leadership_goes_to_the_named_master_and_nothing_is_lost() -> None:
+def test_leadership_transfer_loses_nothing() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"begin")
@@ -197,7 +195,7 @@ def test_the_leadership_goes_to_the_named_master_and_nothing_is_lost() -> None:
         for _ in range(4):
             old, _ = await group.leader()
             target = next(name for name in group.logs if name != old)
-            with contextlib.suppress(NoQuorum):  # a busy machine: the cluster goes on as it was
+            with contextlib.suppress(NoQuorum):  # the transfer may time out on a busy machine
                 await group.logs[old].hand_over(target, 5)
                 assert group.logs[old].status().leader == target
         is_over = True
@@ -210,19 +208,19 @@ def test_the_leadership_goes_to_the_named_master_and_nothing_is_lost() -> None:
     run_group(scenario)
 
 
-def test_followers_know_their_age_also_when_there_is_no_leader() -> None:
+def test_followers_bound_their_staleness_without_a_leader() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"one")
         await wait_until(
-            lambda: all((log.staleness_s() or 99) < 2 for log in group.logs.values()), "all states are proved young"
+            lambda: all((log.staleness_s() or 99) < 2 for log in group.logs.values()), "all states are fresh"
         )
         leader, _ = await group.leader()
         follower = next(name for name in group.logs if name != leader)
         await group.propose(b"two")
         asked_s = time.monotonic()
         await wait_until(
-            lambda: (group.logs[follower].staleness_s() or 99) < time.monotonic() - asked_s, "a younger proof"
+            lambda: (group.logs[follower].staleness_s() or 99) < time.monotonic() - asked_s, "a newer staleness bound"
         )
         assert group.machines[follower].commands == [b"one", b"two"]
         await group.crash(*(name for name in group.logs if name != follower))
@@ -234,8 +232,8 @@ def test_followers_know_their_age_also_when_there_is_no_leader() -> None:
     run_group(scenario)
 
 
-def test_a_follower_whose_machine_slept_knows_that_its_state_is_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`CLOCK_MONOTONIC` stands still in a suspend (clock_gettime(2)); the other masters go on meanwhile."""
+def test_staleness_includes_suspended_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`CLOCK_MONOTONIC` stops during a suspend (clock_gettime(2)), while the other masters keep running."""
     asleep_s = 0.0
     clock_gettime = time.clock_gettime
     monkeypatch.setattr(time, "clock_gettime", lambda clock: clock_gettime(clock) + asleep_s)
@@ -246,9 +244,9 @@ def test_a_follower_whose_machine_slept_knows_that_its_state_is_old(monkeypatch:
         await group.propose(b"one")
         leader, _ = await group.leader()
         follower = next(log for name, log in group.logs.items() if name != leader)
-        await wait_until(lambda: (follower.staleness_s() or 99) < 60, "a proof")
+        await wait_until(lambda: (follower.staleness_s() or 99) < 60, "a staleness bound")
         asleep_s = 3600.0
         assert (follower.staleness_s() or 0) >= 3600
-        await wait_until(lambda: (follower.staleness_s() or 99) < 60, "a proof of after the sleep")
+        await wait_until(lambda: (follower.staleness_s() or 99) < 60, "a staleness bound from after the suspend")
 
     run_group(scenario)

@@ -1,4 +1,4 @@
-"""Does the journal of a running master refuse older programs as soon as the state has what they do not know?"""
+"""Tests that a running master's journal locks out older versions as soon as the feature level is raised."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from tests.support.raft.group import CommandList, RaftGroup, run_group, wait_unt
 
 
 class Raised(CommandList):
-    """A state whose level one command raises."""
+    """A state machine whose feature level is raised by the command `raise`."""
 
     @property
     def level(self) -> int:  # type: ignore[override]
         return LEVEL if b"raise" in self.commands else 1
 
 
-def newest_format(folder: Path) -> int:
-    head = parse_head(max((folder / "raft" / "log").glob("*.seg")).read_bytes())
+def newest_format(directory: Path) -> int:
+    head = parse_head(max((directory / "raft" / "log").glob("*.seg")).read_bytes())
     assert head is not None
     return head.version
 
 
-def test_a_raised_level_begins_a_segment_that_older_programs_refuse() -> None:
+def test_raised_level_starts_a_segment_that_older_versions_reject() -> None:
     async def scenario(group: RaftGroup) -> None:
         group.MACHINE = Raised
         await group.start()
         await group.propose(b"before")
-        assert {newest_format(group.folder / name) for name in group.peers} == {FORMAT_FIRST}
+        assert {newest_format(group.directory / name) for name in group.peers} == {FORMAT_FIRST}
         await group.propose(b"raise")
         await wait_until(
-            lambda: {newest_format(group.folder / name) for name in group.peers} == {FORMAT_NEWEST}, "new segments"
+            lambda: {newest_format(group.directory / name) for name in group.peers} == {FORMAT_NEWEST}, "new segments"
         )
         await group.crash()
         await group.start()
@@ -41,7 +41,7 @@ def test_a_raised_level_begins_a_segment_that_older_programs_refuse() -> None:
     run_group(scenario)
 
 
-def test_a_leader_knows_which_masters_have_the_raise_on_their_disks() -> None:
+def test_leader_knows_each_masters_on_disk_level() -> None:
     async def scenario(group: RaftGroup) -> None:
         def known() -> list[dict[str, int]]:
             return [dict(log.disk_levels) for log in group.logs.values() if log.is_leader]
@@ -55,9 +55,9 @@ def test_a_leader_knows_which_masters_have_the_raise_on_their_disks() -> None:
         await group.propose(b"raise")
         there = dict.fromkeys(set(group.peers) - {away}, LEVEL)
         await wait_until(lambda: known() == [there], "both others")
-        assert newest_format(group.folder / away) == FORMAT_FIRST, "an older program would start there"
+        assert newest_format(group.directory / away) == FORMAT_FIRST, "an older version could still start there"
         await group.start(away)
         await wait_until(lambda: known() == [dict.fromkeys(group.peers, LEVEL)], "all")
-        assert newest_format(group.folder / away) == FORMAT_NEWEST
+        assert newest_format(group.directory / away) == FORMAT_NEWEST
 
     run_group(scenario)

@@ -1,6 +1,6 @@
-"""Do masters on the hardened log keep every acknowledged change and one history, whatever happens to them?
+"""Tests that Raft nodes keep every acknowledged change, in one order, through failures.
 
-Three nodes in one event loop over loopback. Kills of real processes are in test_raft_processes.py.
+The nodes share one event loop and communicate over loopback. test_raft_processes.py kills real processes.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ def test_commands_reach_all_masters_in_one_order() -> None:
     run_group(scenario)
 
 
-def test_it_runs_on_uvloop_too() -> None:
+def test_raft_runs_on_uvloop() -> None:
     uvloop = pytest.importorskip("uvloop")
 
     async def main() -> None:
-        with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-            group = RaftGroup(Path(folder))
+        with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+            group = RaftGroup(Path(directory))
             await group.start()
             assert await group.propose(b"x") == 1
             _, log = await group.leader()
@@ -99,7 +99,7 @@ def test_restarting_all_masters_loses_nothing() -> None:
     run_group(scenario)
 
 
-def test_a_leader_that_stops_hands_over_and_keeps_its_word() -> None:
+def test_leader_transfers_leadership_on_shutdown() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"one")
@@ -113,7 +113,7 @@ def test_a_leader_that_stops_hands_over_and_keeps_its_word() -> None:
     run_group(scenario)
 
 
-def test_fault_f2_an_isolated_leader_steps_down_and_serves_no_stale_read() -> None:
+def test_isolated_leader_steps_down_and_serves_no_stale_read() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"before")
@@ -131,7 +131,7 @@ def test_fault_f2_an_isolated_leader_steps_down_and_serves_no_stale_read() -> No
         with pytest.raises(NotLeader):
             await old.read_barrier(5)
         term = new.status().term
-        await asyncio.sleep(2 * RaftGroup.ELECTION_TIMEOUT_S[1])  # enough for campaigns, were it not for the pre-vote
+        await group.until_campaigns(old_name)
         assert old.status().term <= term
         group.heal(old_name)
         await wait_until(lambda: group.machines[old_name].commands == [b"before", b"after"], "the old leader follows")
@@ -154,7 +154,7 @@ def test_a_read_waits_for_what_was_acknowledged_before_it() -> None:
     run_group(scenario)
 
 
-def test_changes_that_come_while_an_entry_is_on_its_way_share_the_next_one() -> None:
+def test_changes_arriving_during_replication_share_the_next_entry() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"before")
@@ -163,7 +163,7 @@ def test_changes_that_come_while_an_entry_is_on_its_way_share_the_next_one() -> 
         proposals = []
         for number in range(200):
             proposals.append(asyncio.ensure_future(log.propose(b"%d" % number, 10)))
-            await asyncio.sleep(0)  # a turn of the loop: each would be an entry of its own
+            await asyncio.sleep(0)  # without batching, each loop iteration would produce its own entry
         assert await asyncio.gather(*proposals) == list(range(2, 202))
         assert log.status().applied_index - before < 100
 
@@ -180,21 +180,21 @@ def test_a_full_entry_does_not_wait_for_the_one_before_it() -> None:
             group.isolate(other)
         ended = journal.last_index
         proposals = [asyncio.ensure_future(log.propose(b"first", 10))]
-        await wait_until(lambda: journal.last_index == ended + 1, "an entry is on its way")
+        await wait_until(lambda: journal.last_index == ended + 1, "an entry is in flight")
         for number in range(raft_log.ENTRY_COMMANDS_GOAL - 1):
             proposals.append(asyncio.ensure_future(log.propose(b"%d" % number, 10)))
         for _ in range(20):
             await asyncio.sleep(0)
         assert not log.is_leader or journal.last_index == ended + 1
         proposals.append(asyncio.ensure_future(log.propose(b"last", 10)))
-        await wait_until(lambda: not log.is_leader or journal.last_index == ended + 2, "the full one follows")
+        await wait_until(lambda: not log.is_leader or journal.last_index == ended + 2, "the full entry is appended")
         await group.stop()
         await asyncio.gather(*proposals, return_exceptions=True)
 
     run_group(scenario)
 
 
-def test_what_has_waited_for_its_entry_till_its_time_was_over_never_happens() -> None:
+def test_proposal_that_times_out_in_the_queue_is_never_applied() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"before")
@@ -218,7 +218,7 @@ def test_what_has_waited_for_its_entry_till_its_time_was_over_never_happens() ->
     run_group(scenario)
 
 
-def test_callers_that_come_back_share_an_entry_and_nobody_is_waited_for_in_vain(
+def test_returning_clients_share_an_entry_and_the_delay_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(group: RaftGroup) -> None:
@@ -228,7 +228,7 @@ def test_callers_that_come_back_share_an_entry_and_nobody_is_waited_for_in_vain(
         journal = log.node.journal
 
         async def together(count: int) -> list[asyncio.Future[int]]:
-            """Let so many be decided, and count as slow: then as many are expected again."""
+            """Propose `count` commands in an entry that counts as slow, so that the next entry waits for as many."""
             log._batch_delay.entry_made(time.monotonic() - 1)
             return [asyncio.ensure_future(log.propose(b"%d" % number, 10)) for number in range(count)]
 
@@ -248,7 +248,7 @@ def test_callers_that_come_back_share_an_entry_and_nobody_is_waited_for_in_vain(
     run_group(scenario)
 
 
-def test_reads_are_proved_by_those_who_are_prompt_and_by_others_when_they_fall_silent() -> None:
+def test_read_rounds_use_the_fastest_follower_and_fail_over() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"one")
@@ -272,7 +272,7 @@ def test_reads_are_proved_by_those_who_are_prompt_and_by_others_when_they_fall_s
             watch(peer)
         for _ in range(50):
             await log.read_barrier(5)
-        assert sum(questions.values()) < 90  # each of the two would have been asked 50 times
+        assert sum(questions.values()) < 90  # asking both followers every time would make 100
         silent.add(max(followers, key=questions.__getitem__))
         for _ in range(5):
             await log.read_barrier(5)
@@ -284,7 +284,7 @@ def test_reads_are_proved_by_those_who_are_prompt_and_by_others_when_they_fall_s
 
 
 class Caller:
-    """One who waits without a task, and notes what it is told."""
+    """A `Waiter` that records its outcomes."""
 
     def __init__(self, seconds: float, *, is_broken: bool = False) -> None:
         self.deadline_s = time.monotonic() + seconds
@@ -301,7 +301,7 @@ class Caller:
             raise ZeroDivisionError
 
 
-def test_each_caller_is_told_once_also_beside_one_that_fails() -> None:
+def test_each_waiter_completes_once_even_if_another_raises() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         _, log = await group.leader()
@@ -310,14 +310,14 @@ def test_each_caller_is_told_once_also_beside_one_that_fails() -> None:
             log.submit(b"change", caller)
         for caller in callers[2:]:
             log.prove(caller)
-        await wait_until(lambda: all(caller.told for caller in callers), "all are told")
+        await wait_until(lambda: all(caller.told for caller in callers), "all waiters complete")
         assert [caller.told[0] for caller in callers] == [(1, None), (2, None), (None, None), (None, None)]
         for other in [other for other in group.logs if group.logs[other] is not log]:
             group.isolate(other)
         late = [Caller(0.1), Caller(0.1)]
         log.submit(b"late", late[0])
         log.prove(late[1])
-        await wait_until(lambda: all(caller.told for caller in late), "both waits end")
+        await wait_until(lambda: all(caller.told for caller in late), "both waiters time out")
         await wait_until(lambda: not log.is_leader, "the leader steps down")
         await asyncio.sleep(0)
         assert [len(caller.told) for caller in (*callers, *late)] == [1] * 6
@@ -327,7 +327,7 @@ def test_each_caller_is_told_once_also_beside_one_that_fails() -> None:
     run_group(scenario)
 
 
-def test_fault_e3_without_a_quorum_every_wait_ends() -> None:
+def test_every_operation_fails_without_a_quorum() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         name, log = await group.leader()
@@ -360,8 +360,8 @@ def test_followers_refuse_proposals_and_reads() -> None:
     run_group(scenario)
 
 
-def test_limits_on_proposals_have_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    # On a busy machine 8 MiB through three masters in one process may take longer than the usual time-out here.
+def test_proposal_limits_raise_specific_errors(monkeypatch: pytest.MonkeyPatch) -> None:
+    # On a busy machine, replicating 8 MiB among three masters in one process can exceed the usual election timeout.
     monkeypatch.setattr(RaftGroup, "ELECTION_TIMEOUT_S", (3.0, 6.0))
 
     async def scenario(group: RaftGroup) -> None:
@@ -393,7 +393,7 @@ def test_a_follower_that_was_away_catches_up_from_the_log() -> None:
 
 
 class SlowMachine(CommandList):
-    """Takes `install_s` to load a dump in steps, as a state of millions of files would."""
+    """A state machine that takes `install_s` to load a dump incrementally, like one with millions of files."""
 
     install_s = 0.0
 
@@ -408,7 +408,7 @@ class SlowMachine(CommandList):
         self.load(self.loaded)
 
 
-def test_nobody_loses_patience_while_the_only_follower_installs_a_large_checkpoint(
+def test_no_election_while_the_only_follower_installs_a_checkpoint(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(engine, "KEEP_ENTRIES", 5)
@@ -423,13 +423,13 @@ def test_nobody_loses_patience_while_the_only_follower_installs_a_large_checkpoi
         for number in range(20):
             await group.propose(b"%d" % number)
         log.checkpoint()
-        await wait_until(lambda: log.node.journal.first_index > 10, "the leader's log is cut behind its checkpoint")
+        await wait_until(lambda: log.node.journal.first_index > 10, "the leader's log is compacted")
         term = log.status().term
         await group.stop(dead)
         await group.start(away)
         late = group.logs[away]
         await wait_until(lambda: late.node.engine.is_installing, "the checkpoint is being installed")
-        await log.read_barrier(5)  # the late one answers while it installs
+        await log.read_barrier(5)  # the follower replies while it installs
         assert late.node.engine.is_installing
         assert late.status().leader == name
         assert len(await group.agree()) == 20
@@ -455,12 +455,12 @@ def test_a_follower_that_was_away_too_long_gets_the_checkpoint(monkeypatch: pyte
             await group.propose(b"%d" % number + blob)
         assert log.is_leader
         log.checkpoint()
-        await wait_until(lambda: log.node.journal.first_index > 30, "the leader's log is cut behind its checkpoint")
+        await wait_until(lambda: log.node.journal.first_index > 30, "the leader's log is compacted")
         await group.start(away)
         assert len(await group.agree()) == 41
         await group.propose(b"goes on")
         assert len(await group.agree()) == 42
-        assert group.logs[away].node.engine.checkpoints.folder.indexes()
+        assert group.logs[away].node.engine.checkpoints.directory.indexes()
         await group.stop(away)
         await group.start(away)
         assert len(await group.agree()) == 42
@@ -468,18 +468,18 @@ def test_a_follower_that_was_away_too_long_gets_the_checkpoint(monkeypatch: pyte
     run_group(scenario)
 
 
-def test_fault_g2_a_master_with_another_secret_is_left_out() -> None:
+def test_master_with_a_different_secret_is_excluded() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.leader()
         await group.until_members()
         await group.stop("m3")
-        shutil.rmtree(group.folder / "m3")
+        shutil.rmtree(group.directory / "m3")
         await group.start("m3", key=OTHER_KEY)
         name, _ = await group.leader()
         assert name != "m3"
         await group.propose(b"x")
-        await asyncio.sleep(0.5)
+        await group.until_join_rounds("m3")
         assert group.logs["m3"].status().term == 0
         assert group.logs["m3"].node.transport.connected == ()
         assert group.machines["m3"].commands == []
@@ -487,7 +487,7 @@ def test_fault_g2_a_master_with_another_secret_is_left_out() -> None:
     run_group(scenario)
 
 
-def test_fault_g1_a_stranger_is_dropped_before_anything_is_interpreted() -> None:
+def test_unauthenticated_connection_is_dropped_before_decoding() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"x")
@@ -502,7 +502,7 @@ def test_fault_g1_a_stranger_is_dropped_before_anything_is_interpreted() -> None
     run_group(scenario)
 
 
-def test_fault_e5_a_poisonous_command_stops_the_masters_loudly() -> None:
+def test_command_that_raises_stops_the_master() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         name, log = await group.leader()
@@ -516,7 +516,7 @@ def test_fault_e5_a_poisonous_command_stops_the_masters_loudly() -> None:
     run_group(scenario)
 
 
-def test_fault_b6_a_leader_whose_disk_fails_stops_and_the_others_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_with_a_failed_disk_stops_and_the_others_continue(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         await group.propose(b"one")
@@ -578,7 +578,7 @@ def test_one_history_through_leader_changes() -> None:
                         except NotLeader:
                             continue
                         except OutcomeUnknown:
-                            break  # it may have happened: without a session it must not be sent again
+                            break  # it may have been committed, so without a session it must not be retried
                         acknowledged.append(command)
                         break
                 await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Do real masters keep every acknowledged change through kill -9, of one and of all, and through power cuts?"""
+"""Tests that real master processes keep every acknowledged change through SIGKILL and power loss."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ from dfs.raft import checkpoint, journal, membership, node
 from tests.support.doubles.synced_disk import install
 mirror, program = sys.argv[1:3]
 del sys.argv[:2]
-node.CHECKPOINT_ENTRIES = 100  # some in each round
+node.CHECKPOINT_ENTRIES = 100  # several checkpoints per round
 install(Path(sys.argv[3]), Path(mirror), [checkpoint, membership, journal])
 runpy.run_path(program, run_name="__main__")
 """
 
 
 class Process:
-    """One master's log as a child process (bench/raft_process.py), with a `mirror` of what it has synced or without."""
+    """One Raft node in a child process (bench/raft_process.py), optionally with a `mirror` of its fsynced data."""
 
-    def __init__(self, name: str, peers: str, folder: Path, mirror: Path | None = None) -> None:
+    def __init__(self, name: str, peers: str, directory: Path, mirror: Path | None = None) -> None:
         self.name = name
         program = [str(PROGRAM)] if mirror is None else ["-c", MIRRORED, str(mirror), str(PROGRAM)]
         self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._child = subprocess.Popen(
-            [sys.executable, *program, name, peers, str(folder / name), "0.4,0.8"],
+            [sys.executable, *program, name, peers, str(directory / name), "0.4,0.8"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -64,7 +64,7 @@ class Process:
         self._child.stdin.flush()
 
     def wait(self, key: str) -> dict[str, Any]:
-        """Return the next answer that holds `key`; others (changes of leadership) are dropped."""
+        """Return the next reply that contains `key`, discarding others such as leadership changes."""
         deadline = time.monotonic() + WAIT_S
         while True:
             answer = self._answers.get(timeout=max(0.1, deadline - time.monotonic()))
@@ -76,7 +76,7 @@ class Process:
         return self.wait(key)
 
     def answered(self) -> list[dict[str, Any]]:
-        """Return the answers that are there, also those of a process that is dead."""
+        """Return the replies received so far, even if the process is dead."""
         answers = []
         with contextlib.suppress(queue.Empty):
             while True:
@@ -96,21 +96,21 @@ class Process:
 
 
 class Masters:
-    def __init__(self, folder: Path, *, has_mirrors: bool = False) -> None:
-        self._folder, self._has_mirrors = folder, has_mirrors
+    def __init__(self, directory: Path, *, has_mirrors: bool = False) -> None:
+        self._directory, self._has_mirrors = directory, has_mirrors
         self._peers = ",".join(f"m{number}=127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1))
         self.running: dict[str, Process] = {}
 
     def start(self, *names: str) -> None:
         for name in names:
-            (self._folder / name).mkdir(exist_ok=True)
-            self.running[name] = Process(name, self._peers, self._folder, self._mirror(name))
+            (self._directory / name).mkdir(exist_ok=True)
+            self.running[name] = Process(name, self._peers, self._directory, self._mirror(name))
 
     def _mirror(self, name: str) -> Path | None:
-        return self._folder / f"mirror of {name}" if self._has_mirrors else None
+        return self._directory / f"mirror of {name}" if self._has_mirrors else None
 
     def cut_power(self) -> list[Process]:
-        """Kill all at once and leave on their disks only what was synced; return the dead, for their last words."""
+        """Kill all masters and discard their unsynced data; return the dead processes, which hold unread replies."""
         dead = list(self.running.values())
         for process in dead:
             process.strike()
@@ -118,7 +118,7 @@ class Masters:
         for process in dead:
             mirror = self._mirror(process.name)
             assert mirror is not None
-            lose_power(self._folder / process.name, mirror)
+            lose_power(self._directory / process.name, mirror)
         return dead
 
     def kill(self, *names: str) -> None:
@@ -135,15 +135,15 @@ class Masters:
         raise AssertionError("no leader")
 
     def append(self, text: str) -> None:
-        """Append until it is acknowledged; a text may be there twice after an unknown outcome."""
+        """Append a text, retrying until it is acknowledged. An unknown outcome can leave a duplicate."""
         deadline = time.monotonic() + WAIT_S
         while "done" not in self.leader().ask(f"append {text}", "text"):
             assert time.monotonic() < deadline
 
 
-def test_kill_minus_nine_of_one_and_of_all_loses_nothing_acknowledged() -> None:
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-        masters = Masters(Path(folder))
+def test_sigkill_of_one_or_all_masters_loses_nothing_acknowledged() -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        masters = Masters(Path(directory))
         try:
             masters.start("m1", "m2", "m3")
             acknowledged: list[str] = []
@@ -165,7 +165,7 @@ def test_kill_minus_nine_of_one_and_of_all_loses_nothing_acknowledged() -> None:
                 histories = [process.ask("dump", "texts")["texts"] for process in masters.running.values()]
                 if "end" in histories[0] and histories[0] == histories[1] == histories[2]:
                     break
-                assert time.monotonic() < deadline, "they never agree"
+                assert time.monotonic() < deadline, "the masters did not converge"
                 time.sleep(0.02)
         finally:
             masters.kill(*masters.running)
@@ -174,11 +174,11 @@ def test_kill_minus_nine_of_one_and_of_all_loses_nothing_acknowledged() -> None:
 
 
 def cut_power_in_mid_load(rounds: int, seed: int) -> None:
-    """Cut the power of all masters at random moments under load; raise `AssertionError` when something is lost."""
+    """Cut the power of all masters at random times under load; raise `AssertionError` if a change is lost."""
     rng = random.Random(seed)
     acknowledged: list[str] = []
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-        masters = Masters(Path(folder), has_mirrors=True)
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        masters = Masters(Path(directory), has_mirrors=True)
         try:
             masters.start("m1", "m2", "m3")
             for turn in range(rounds):
@@ -193,7 +193,7 @@ def cut_power_in_mid_load(rounds: int, seed: int) -> None:
                 masters.append(f"end of {turn}".replace(" ", "_"))
                 held = masters.leader().ask("dump", "texts")["texts"]
                 missing = [text for text in acknowledged if text not in set(held)]
-                assert missing == [], f"acknowledged before the power failed in round {turn}, and lost"
+                assert missing == [], f"acknowledged changes were lost by the power loss in round {turn}"
         finally:
             masters.kill(*masters.running)
     assert len(acknowledged) > rounds, "there was load"
@@ -203,5 +203,5 @@ def told_done(answers: list[dict[str, Any]]) -> list[str]:
     return [answer["text"] for answer in answers if "done" in answer]
 
 
-def test_a_power_cut_of_all_masters_in_mid_load_loses_nothing_acknowledged() -> None:
+def test_power_loss_of_all_masters_under_load_loses_nothing_acknowledged() -> None:
     cut_power_in_mid_load(rounds=2, seed=1)

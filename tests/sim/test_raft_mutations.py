@@ -1,9 +1,8 @@
-"""Would the simulation notice if the masters lacked one of their safeties?
+"""Tests that the simulation detects the removal of each safety mechanism (tests/support/raft/mutations.py).
 
-`KILLERS` is the table: mutation (tests/support/raft/mutations.py says what it takes away, and
-which fault of pysyncobj's
-study comes back) and a seed that finds it out. A change of the masters' timing or of the plans moves such seeds: then
-the search goes on from seed 0, and a new seed belongs into the table (`python -m tests.support.raft --mutation all`).
+`KILLERS` maps each mutation to a seed that detects it. A change to the masters' timing or to the plans can invalidate a
+seed. The test then searches from seed 0, which is slow, so update the table with the output of
+`python -m tests.support.raft --mutation all --count 2000`.
 """
 
 from __future__ import annotations
@@ -18,68 +17,68 @@ from tests.support.raft import __main__ as simulate
 from tests.support.raft.mutations import MUTATIONS, run_mutated
 from tests.support.raft.simulation import run
 
-SEARCHED = 2000  # seeds that must suffice to find any mutation out
+SEARCHED = 2000  # every mutation must be detected within this many seeds
 KILLERS = {
-    "journal_not_synced": 0,  # b1
-    "directories_not_synced": 0,  # b1
-    "checkpoint_not_synced": 23,  # b1
-    "adopted_tail_not_synced": 65,  # b1
-    "records_without_crc": 750,  # b4
-    "truncation_not_recorded": 0,  # b5
-    "messages_before_disk": 0,  # b1
-    "own_disk_not_awaited": 2,  # b1
-    "term_and_vote_in_memory": 0,  # a
-    "vote_in_memory": 342,  # a
-    "votes_counted_per_message": 42,  # d2
-    "election_without_prevote": 2,  # f1
-    "votes_beside_a_leader": 18,  # f1
-    "stale_senders_not_told": 2,  # f3
-    "resent_entries_truncate": 1,  # c
-    "replies_without_term": 3,  # d1
-    "checkpoint_piece_commits": 23,  # k1
-    "mismatch_commits_the_tail": 3,  # k1
-    "lonely_leader_stays": 2,  # f2
-    "read_without_round": 70,  # f2
-    "read_before_own_entry": 0,  # f2
-    "waits_not_ended": 1,  # e2 e4
-    "resent_calls_run_again": 27,  # i
-    "entries_after_checkpoint_dropped": 25,  # h2
-    "older_checkpoint_installed": 129,  # h5
-    "empty_master_votes": 82,  # l
-    "old_disk_accepted": 118,  # m2
-    "newcomer_not_noted": 2,  # m2
-    "copy_keeps_its_vote": 2,  # m3
-    "file_may_lack_a_master": 21,  # m1
-    "commit_mark_ahead": 0,  # m5
-    "sleep_not_counted": 32,  # m4
-    "set_back_disk_accepted": 2,  # m6
+    "journal_not_synced": 0,
+    "directories_not_synced": 0,
+    "checkpoint_not_synced": 23,
+    "adopted_tail_not_synced": 43,
+    "records_without_crc": 763,
+    "truncation_not_recorded": 0,
+    "messages_before_disk": 0,
+    "own_disk_not_awaited": 2,
+    "term_and_vote_in_memory": 0,
+    "vote_in_memory": 342,
+    "votes_counted_per_message": 160,
+    "election_without_prevote": 2,
+    "votes_beside_a_leader": 18,
+    "stale_senders_not_told": 48,
+    "resent_entries_truncate": 1,
+    "replies_without_term": 3,
+    "checkpoint_piece_commits": 18,
+    "mismatch_commits_the_tail": 3,
+    "lonely_leader_stays": 2,
+    "read_without_round": 196,
+    "read_before_own_entry": 0,
+    "waits_not_ended": 1,
+    "resent_calls_run_again": 37,
+    "entries_after_checkpoint_dropped": 25,
+    "older_checkpoint_installed": 129,
+    "empty_master_votes": 82,
+    "old_disk_accepted": 118,
+    "newcomer_not_noted": 2,
+    "copy_keeps_its_vote": 2,
+    "file_may_lack_a_master": 21,
+    "commit_mark_ahead": 0,
+    "sleep_not_counted": 32,
+    "set_back_disk_accepted": 2,
 }
 
 
 @pytest.fixture(autouse=True)
 def _collect() -> Iterator[None]:
     yield
-    gc.collect()  # a run leaves cycles, and collects nothing itself
+    gc.collect()  # a run leaves reference cycles and disables the collector
 
 
 @cache
 def failure_of(seed: int) -> str | None:
-    """Return what a seed finds wrong with masters that lack nothing; several mutations have the same killer."""
+    """Return the failure of a seed without any mutation; cached because several mutations share a seed."""
     return run(seed).failure
 
 
-def test_every_mutation_has_its_killer() -> None:
+def test_every_mutation_has_a_detecting_seed() -> None:
     assert list(KILLERS) == list(MUTATIONS)
 
 
 @pytest.mark.parametrize("name", KILLERS)
 @pytest.mark.timeout(900)
-def test_simulation_finds_out_masters_with(name: str) -> None:
+def test_simulation_detects_mutation(name: str) -> None:
     for seed in (KILLERS[name], *range(SEARCHED)):
         if run_mutated(name, seed).failure is not None:
-            assert failure_of(seed) is None, "the same seed is clean with the safety in its place"
+            assert failure_of(seed) is None, "the same seed must pass without the mutation"
             return
-    pytest.fail(f"none of {SEARCHED} seeds found it out")
+    pytest.fail(f"none of {SEARCHED} seeds detected the mutation")
 
 
 def test_a_mutation_leaves_nothing_behind() -> None:
@@ -91,7 +90,7 @@ def test_a_mutation_leaves_nothing_behind() -> None:
     assert after == before
 
 
-def test_failing_seed_is_told_and_counted(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failing_seed_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     name = "journal_not_synced"
     failing = str(KILLERS[name])
     with MUTATIONS[name].installed():
@@ -100,10 +99,10 @@ def test_failing_seed_is_told_and_counted(capsys: pytest.CaptureFixture[str]) ->
         assert simulate.main(["--seed", failing]) == 1
 
 
-def test_the_search_tells_the_seed_or_that_there_is_none(capsys: pytest.CaptureFixture[str]) -> None:
+def test_search_reports_the_detecting_seed_or_none(capsys: pytest.CaptureFixture[str]) -> None:
     name = "journal_not_synced"
     arguments = ["--mutation", name, "--first", str(KILLERS[name]), "--jobs", "1"]
     assert simulate.main([*arguments, "--count", "1"]) == 0
     assert f"seed {KILLERS[name]}" in capsys.readouterr().out
     assert simulate.main([*arguments, "--count", "0"]) == 1
-    assert "NOT FOUND OUT" in capsys.readouterr().out
+    assert "NOT DETECTED" in capsys.readouterr().out

@@ -1,7 +1,7 @@
-"""Do simulated masters keep every rule of Raft and every acknowledged change, whatever a seed does to them?
+"""Tests that simulated masters keep Raft's invariants and every acknowledged change under seeded faults.
 
-The real Raft code and the real state machine on virtual machines, disks and network (tests/support/raft/world.py says
-what is real). test_raft_mutations.py asks whether these seeds would notice if they did not.
+The real Raft code and state machine run on virtual machines, disks and networks (see tests/support/raft/world.py).
+test_raft_mutations.py checks that the simulation can detect violations.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ REPLAYED = 6
 @pytest.fixture(autouse=True)
 def _collect() -> Iterator[None]:
     yield
-    gc.collect()  # a run leaves cycles, and collects nothing itself
+    gc.collect()  # a run leaves reference cycles and disables the collector
 
 
-def test_a_disk_set_back_is_noticed_though_its_term_has_grown() -> None:
-    """It met first the master that remembers less of it."""
+def test_rollback_is_detected_in_simulation_although_the_term_has_increased() -> None:
+    """The rolled-back master first connects to the peer that remembers less of its log."""
     assert not run(600349).failure
 
 
 @pytest.mark.timeout(600)
-def test_seeds_keep_all_rules_and_replay_exactly() -> None:
+def test_seeds_keep_all_invariants_and_replay_exactly() -> None:
     outcomes = [run(seed) for seed in SEEDS]
     assert [(one.seed, one.failure) for one in outcomes if one.failure] == []
-    assert sum(one.done for one in outcomes) > 500, "the clients got something done"
-    assert sum(len(one.faults) for one in outcomes) > 10, "and things went wrong meanwhile"
-    assert len({one.digest for one in outcomes}) == len(SEEDS), "no two are alike"
+    assert sum(one.done for one in outcomes) > 500, "the clients made progress"
+    assert sum(len(one.faults) for one in outcomes) > 10, "faults were injected"
+    assert len({one.digest for one in outcomes}) == len(SEEDS), "all runs differ"
     first, second = outcomes[REPLAYED], run(REPLAYED)
     assert (first.digest, first.steps, first.done) == (second.digest, second.steps, second.done)
 
@@ -43,5 +43,5 @@ def test_seeds_keep_all_rules_and_replay_exactly() -> None:
 def test_plans_of_seeds_cover_both_sizes_and_every_fault() -> None:
     plans = [Plan.of(seed) for seed in range(200)]
     assert {plan.size for plan in plans} == {3, 5}
-    assert {plan.temper for plan in plans} == {"mixed", "power", "laggards", "minorities", "elections", "mistakes"}
+    assert {plan.profile for plan in plans} == {"mixed", "power", "laggards", "minorities", "elections", "mistakes"}
     assert {fault for plan in plans for fault in plan.faults} >= {"power_all", "power_in_write", "one_way", "disk_full"}

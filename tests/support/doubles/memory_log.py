@@ -1,9 +1,9 @@
-"""The in-memory twin of the replicated log: several masters share one list of commands in one process, for tests.
+"""An in-memory `ReplicatedLog` for tests, in which several masters in one process share one list of commands.
 
-Tests elect, cut off, stop and restart masters by hand, and may hold or lose commands.
+Tests elect, partition, stop and restart masters explicitly, and can delay or drop commands.
 
-It keeps the contract of `replicated_log.ReplicatedLog` (tests/contract/test_replicated_log.py): committed commands are
-applied in one order everywhere, only a leader that a majority reaches commits, and every proposal ends.
+It passes tests/contract/test_replicated_log.py: all masters apply committed commands in the same order, only a leader
+with a quorum commits, and every proposal completes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dfs.raft.replicated_log import CheckpointFile, LogStatus, StateMachine, Wai
 
 
 class MemoryGroup:
-    """What the masters of one cluster share: the committed commands, and who leads. Elections are made by the test."""
+    """The state shared by a cluster's masters: the committed commands and the leader, which the test elects."""
 
     def __init__(self, names: Collection[str]) -> None:
         self.names = tuple(names)
@@ -35,7 +35,7 @@ class MemoryGroup:
     def join(
         self, name: str, machine: StateMachine, on_leadership: Callable[[bool], None] = lambda _is_leader: None
     ) -> MemoryLog:
-        """Return a log for a master that is not started yet; a fresh machine is a restart and replays all entries."""
+        """Return an unstarted log for a master. Passing a new state machine simulates a restart and replays the log."""
         return MemoryLog(self, name, machine, on_leadership)
 
     def reachable(self) -> list[str]:
@@ -46,8 +46,8 @@ class MemoryGroup:
         return len(self.reachable()) > len(self.names) // 2
 
     def elect(self, name: str) -> None:
-        """Make `name` the leader of a new term; the old one hears of it at once, as far as it can be reached."""
-        assert name in self.reachable(), f"{name} cannot lead: it is stopped or cut off"
+        """Make `name` the leader of a new term; the old leader steps down immediately."""
+        assert name in self.reachable(), f"{name} cannot lead: it is stopped or partitioned"
         assert self.has_quorum, f"{name} cannot lead: only {self.reachable()} of {self.names} reach each other"
         old, self.leader = self.leader, name
         self.term += 1
@@ -57,7 +57,7 @@ class MemoryGroup:
         self.running[name].lead()
 
     def cut_off(self, name: str) -> None:
-        """Partition one master away from the others; a leader without a majority stops leading."""
+        """Partition one master from the others. A leader without a quorum steps down."""
         self._cut_off.add(name)
         self.settle()
 
@@ -66,7 +66,7 @@ class MemoryGroup:
         self.settle()
 
     def doze(self, name: str) -> None:
-        """Let one master take nothing in until `wake`, as one that stands still before the others notice."""
+        """Stop delivering entries to a master until `wake`, like a stall that the others have not yet noticed."""
         self._dozing.add(name)
 
     def wake(self, name: str) -> None:
@@ -74,7 +74,7 @@ class MemoryGroup:
         self.deliver()
 
     def settle(self) -> None:
-        """Take the leadership away from a leader that no majority reaches, and catch the reachable masters up."""
+        """Depose a leader that has no quorum, and bring the reachable masters up to date."""
         if self.leader is not None and (self.leader not in self.reachable() or not self.has_quorum):
             old, self.leader = self.leader, None
             if old in self.running:
@@ -82,7 +82,7 @@ class MemoryGroup:
         self.deliver()
 
     def commit(self, command: bytes) -> int:
-        """Append a command for ever, apply it at all reachable masters, and return its index."""
+        """Commit a command, apply it on all reachable masters, and return its index."""
         self.entries.append(command)
         self.deliver()
         return len(self.entries) - 1
@@ -94,7 +94,7 @@ class MemoryGroup:
 
 
 class MemoryLog:
-    """One master's `ReplicatedLog`. The fault switches are for tests and each lasts for one proposal."""
+    """One master's `ReplicatedLog`. Each fault injection flag applies to the next proposal only."""
 
     def __init__(
         self, group: MemoryGroup, name: str, machine: StateMachine, on_leadership: Callable[[bool], None]
@@ -104,25 +104,25 @@ class MemoryLog:
         self._group = group
         self._on_leadership = on_leadership
         self._applied = 0
-        self._results: dict[int, Any] = {}  # of entries proposed here, until their proposers take them
+        self._results: dict[int, Any] = {}  # results of local proposals that have not been collected
         self._awaited: set[int] = set()
         self._is_leader = False
-        self._in_flight: set[asyncio.Event] = set()  # one per waiting proposal, set when the leadership goes
-        self._tasks: set[asyncio.Task[None]] = set()  # of waiters
+        self._in_flight: set[asyncio.Event] = set()  # one per pending proposal, set when leadership is lost
+        self._tasks: set[asyncio.Task[None]] = set()  # one per pending waiter
         self._gate = asyncio.Event()
         self._gate.set()
-        self.lose_next_reply = False  # the command is committed, its proposer hears OutcomeUnknown
-        self.lose_next_command = False  # the command is gone, its proposer hears OutcomeUnknown
+        self.lose_next_reply = False  # commit the command, but raise OutcomeUnknown
+        self.lose_next_command = False  # drop the command, and raise OutcomeUnknown
         self.proposals = 0
-        self.age_s: float | None = None  # what `staleness_s` says of a follower
-        self.disk: Path | None = None  # where checkpoints go; without one writing them fails
-        self.level = LEVEL  # what the program of this master understands
-        self.failure: Exception | None = None  # what the state machine raised, which ended this master
+        self.age_s: float | None = None  # the result of `staleness_s` on a follower
+        self.disk: Path | None = None  # checkpoint directory; without one, writing a checkpoint fails
+        self.level = LEVEL  # the feature level that this master supports
+        self.failure: Exception | None = None  # the state machine's exception that stopped this master
 
-    # --- the test's hands --------------------------------------------------------------------------
+    # --- test controls -----------------------------------------------------------------------------
 
     def hold(self) -> None:
-        """Let proposals wait on their way to the majority until `release`."""
+        """Keep proposals in flight until `release`."""
         self._gate.clear()
 
     def release(self) -> None:
@@ -146,7 +146,7 @@ class MemoryLog:
             self._applied += 1
             try:
                 result = self.machine.apply_encoded(self._group.entries[index])
-            except Exception as error:  # noqa: BLE001 - whatever it is, going on would part the masters
+            except Exception as error:  # noqa: BLE001 - continuing after any error would make the masters diverge
                 self._fail(error)
                 return
             if index in self._awaited:
@@ -168,19 +168,19 @@ class MemoryLog:
 
     async def propose(self, command: bytes, timeout_s: float) -> Any:
         if not self._is_leader:
-            raise NotLeader(f"master {self.name} does not lead")
+            raise NotLeader(f"master {self.name} is not the leader")
         self.proposals += 1
         lose_command, self.lose_next_command = self.lose_next_command, False
         lose_reply, self.lose_next_reply = self.lose_next_reply, False
         await self._travel(timeout_s)
         if lose_command:
-            raise OutcomeUnknown("the command was lost on its way")
+            raise OutcomeUnknown("the command was lost in transit")
         index = len(self._group.entries)
         self._awaited.add(index)
         try:
             self._group.commit(command)
             if self.failure is not None:
-                raise OutcomeUnknown(f"master {self.name} ended while it applied the command") from self.failure
+                raise OutcomeUnknown(f"master {self.name} stopped while applying the command") from self.failure
             result = self._results.pop(index)
         finally:
             self._awaited.discard(index)
@@ -189,7 +189,7 @@ class MemoryLog:
         return result
 
     async def _travel(self, timeout_s: float) -> None:
-        """Give others a turn, wait at the gate, and end as OutcomeUnknown when time or leadership runs out."""
+        """Simulate replication: yield, wait for `release`, and raise `OutcomeUnknown` on timeout or lost leadership."""
         lost = asyncio.Event()
         self._in_flight.add(lost)
         waits = [asyncio.ensure_future(lost.wait()), asyncio.ensure_future(self._gate.wait())]
@@ -201,26 +201,26 @@ class MemoryLog:
             for wait in waits:
                 wait.cancel()
         if lost.is_set():
-            raise OutcomeUnknown("leadership was lost while the command was on its way")
+            raise OutcomeUnknown("leadership was lost while the command was being replicated")
         if not self._gate.is_set():
             raise OutcomeUnknown(f"no majority of the masters confirmed the command within {timeout_s:.1f} s")
 
     async def read_barrier(self, timeout_s: float) -> None:
         if not self._is_leader:
-            raise NotLeader(f"master {self.name} does not lead")
+            raise NotLeader(f"master {self.name} is not the leader")
         try:
             await self._travel(timeout_s)
         except OutcomeUnknown:
-            raise NoQuorum(f"master {self.name} could not prove within {timeout_s:.1f} s that it leads") from None
+            raise NoQuorum(f"master {self.name} could not confirm its leadership within {timeout_s:.1f} s") from None
 
     def submit(self, command: bytes, waiter: Waiter) -> None:
         if not self._is_leader:
-            raise NotLeader(f"master {self.name} does not lead")
+            raise NotLeader(f"master {self.name} is not the leader")
         self._tell_later(waiter, self.propose(command, waiter.deadline_s - time.monotonic()))
 
     def prove(self, waiter: Waiter) -> None:
         if not self._is_leader:
-            raise NotLeader(f"master {self.name} does not lead")
+            raise NotLeader(f"master {self.name} is not the leader")
         self._tell_later(waiter, self.read_barrier(waiter.deadline_s - time.monotonic()))
 
     def _tell_later(self, waiter: Waiter, work: Coroutine[Any, Any, Any]) -> None:
@@ -262,7 +262,7 @@ class MemoryLog:
 
     async def hand_over(self, target: str, timeout_s: float) -> None:
         if not self._is_leader:
-            raise NotLeader(f"master {self.name} does not lead")
+            raise NotLeader(f"master {self.name} is not the leader")
         if target not in self._group.names:
             raise InvalidArgument(f"there is no master {target!r}")
         await asyncio.sleep(0)
@@ -273,14 +273,14 @@ class MemoryLog:
     async def write_checkpoint(self, timeout_s: float) -> CheckpointFile:
         if self.disk is None:
             raise DiskFailed(f"master {self.name} has no disk to write a checkpoint to ({timeout_s:.1f} s)")
-        folder = CheckpointFolder(self.disk, fsync=False)
+        directory = CheckpointFolder(self.disk, fsync=False)
         index = self._applied + 1
-        draft = folder.path(index).with_suffix(".tmp")
+        draft = directory.path(index).with_suffix(".tmp")
         head = CheckpointHead((b"", index - 1, self._group.term), (b"", index, self._group.term))
         write_checkpoint(draft, head, self.machine.dump(), fsync=False)
-        folder.publish(draft, index)
+        directory.publish(draft, index)
         await asyncio.sleep(0)
-        return CheckpointFile(index, folder.path(index).stat().st_size, 0.0, folder.path(index))
+        return CheckpointFile(index, directory.path(index).stat().st_size, 0.0, directory.path(index))
 
     def checkpoint_file(self, index: int | None = None) -> CheckpointFile | None:
         found = None if self.disk is None else CheckpointFolder(self.disk, fsync=False).find(index)

@@ -1,12 +1,12 @@
-"""A real process whose power can fail: a mirror beside its data directory that holds only what it has synced.
+"""Power loss simulation for a real process, using a mirror of its data directory that holds only fsynced data.
 
-The process itself keeps up the mirror, inside its calls of fsync.
+The process updates the mirror itself, inside its fsync calls.
 
-Model, as in virtual_disk: bytes survive once fsync or fdatasync of their file returned, names once fsync of their
-directory did; all else is gone. A file whose name was synced and whose bytes were not is empty. Kill the process at
-any moment, then `lose_power`: what a sync had half done is half there, as on a disk.
+The model is that of virtual_disk: data survives once fsync or fdatasync of its file has returned, and a directory entry
+once fsync of its directory has. Everything else is lost, so a file whose name was fsynced but whose data was not is
+empty. Kill the process at any time and call `lose_power`; an interrupted fsync leaves partial data, as on a real disk.
 
-The files are those that the modules given to `install` open; they must use `os.pwrite` or sync whole files.
+Only files of the modules passed to `install` are mirrored. They must write with `os.pwrite` or fsync whole files.
 """
 
 from __future__ import annotations
@@ -26,33 +26,33 @@ _Ranges = list[tuple[int, int]]  # offset, size
 
 
 class SyncedDisk:
-    """The mirror of `folder` in `mirror`. In place of the module `os` for who writes there; else it is the module."""
+    """A replacement for the `os` module that mirrors the fsynced content of `directory` in `mirror`."""
 
-    def __init__(self, folder: Path, mirror: Path) -> None:
-        self._folder, self._mirror = folder.resolve(), mirror.resolve()
+    def __init__(self, directory: Path, mirror: Path) -> None:
+        self._directory, self._mirror = directory.resolve(), mirror.resolve()
         self._numbers = itertools.count()
         self._lock = threading.Lock()
-        self._written: dict[int, _Ranges] = {}  # by descriptor: not yet synced
+        self._written: dict[int, _Ranges] = {}  # ranges not yet fsynced, by descriptor
         for name in ("files", "ids", "names"):
             (self._mirror / name).mkdir(parents=True, exist_ok=True)
         os.register_at_fork(after_in_child=self._forget_lock)
 
     def _forget_lock(self) -> None:
-        """Another thread of the parent may have held it, which the child does not have."""
+        """Replace the lock after a fork, since another thread of the parent may have held it."""
         self._lock = threading.Lock()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os, name)
 
-    # --- what the process calls instead of the functions of os
+    # --- replacements for functions of os
 
     def open(self, path: Path, flags: int, mode: int = 0o777) -> int:
         is_new = bool(flags & os.O_CREAT) and (bool(flags & os.O_TRUNC) or not Path(path).exists())
         descriptor = os.open(path, flags, mode)
         with self._lock:
-            self._written.pop(descriptor, None)  # of a closed one with the same number
+            self._written.pop(descriptor, None)  # left over from a closed descriptor with the same number
             if is_new:
-                self._name_anew(os.fstat(descriptor).st_ino)
+                self._assign_identity(os.fstat(descriptor).st_ino)
         return descriptor
 
     def pwrite(self, descriptor: int, data: Any, offset: int) -> int:
@@ -71,8 +71,8 @@ class SyncedDisk:
 
     # --- the mirror
 
-    def _name_anew(self, inode: int) -> str:
-        """Give a file an identity of its own: the kernel uses the numbers of deleted ones again."""
+    def _assign_identity(self, inode: int) -> str:
+        """Assign a unique ID to a file, because the kernel reuses inode numbers."""
         identity = f"{inode}.{os.getpid()}.{next(self._numbers)}"
         _replace(self._mirror / "ids" / str(inode), identity.encode())
         return identity
@@ -83,19 +83,19 @@ class SyncedDisk:
         return None
 
     def _keep(self, descriptor: int) -> None:
-        """Copy what the sync has brought to the disk: before it returns, so before anybody relies on it."""
+        """Copy the fsynced data to the mirror before the fsync call returns."""
         facts = os.fstat(descriptor)
         path = Path(f"/proc/self/fd/{descriptor}").readlink()
         if stat.S_ISDIR(facts.st_mode):
-            if path.is_relative_to(self._folder):
+            if path.is_relative_to(self._directory):
                 self._keep_names(path)
             return
         with self._lock:
             ranges = self._written.pop(descriptor, [])
             identity = self._identity(facts.st_ino)
-            if identity is None or (not ranges and path.suffix == ".tmp"):  # a draft: nobody relies on its name yet
-                identity, ranges = self._name_anew(facts.st_ino), []
-            ranges = ranges or [(0, facts.st_size)]  # not written by `pwrite`: all of it
+            if identity is None or (not ranges and path.suffix == ".tmp"):  # a temporary file counts as a new file
+                identity, ranges = self._assign_identity(facts.st_ino), []
+            ranges = ranges or [(0, facts.st_size)]  # not written with `pwrite`: copy the whole file
             with (self._mirror / "files" / identity).open("ab"):
                 pass
         with path.open("rb") as source, (self._mirror / "files" / identity).open("r+b") as target:
@@ -104,13 +104,13 @@ class SyncedDisk:
                 target.seek(offset)
                 target.write(source.read(size))
 
-    def _keep_names(self, folder: Path) -> None:
+    def _keep_names(self, directory: Path) -> None:
         names: dict[str, str] = {}
-        with os.scandir(folder) as entries:
+        with os.scandir(directory) as entries:
             for entry in entries:
                 kind = "folder" if entry.is_dir() else (self._identity(entry.inode()) or "never synced")
                 names[entry.name] = kind
-        inside = folder.relative_to(self._folder)
+        inside = directory.relative_to(self._directory)
         _replace(_listing(self._mirror, "" if inside == Path() else str(inside)), json.dumps(names).encode())
 
 
@@ -121,42 +121,42 @@ def _replace(path: Path, data: bytes) -> None:
 
 
 def _listing(mirror: Path, inside: str) -> Path:
-    """Return the file with the synced names of a folder."""
+    """Return the mirror file that lists the fsynced entries of a directory."""
     return mirror / "names" / f"%{inside.replace('/', '%')}"
 
 
-def install(folder: Path, mirror: Path, modules: list[ModuleType]) -> SyncedDisk:
-    """Let modules write through a mirror, in this process and the children that it forks."""
-    disk = SyncedDisk(folder, mirror)
+def install(directory: Path, mirror: Path, modules: list[ModuleType]) -> SyncedDisk:
+    """Make the modules write through a mirror, in this process and its forked children."""
+    disk = SyncedDisk(directory, mirror)
     for module in modules:
         vars(module)["os"] = disk
     return disk
 
 
-def lose_power(folder: Path, mirror: Path) -> None:
-    """Leave in `folder` only what had been synced. The process must be dead. Files stay the same ones, as on a disk."""
-    before = folder.with_name(f"{folder.name} before")
-    folder.rename(before)
+def lose_power(directory: Path, mirror: Path) -> None:
+    """Reduce a dead process's directory to what it had fsynced. Files keep their inodes, as on a real disk."""
+    before = directory.with_name(f"{directory.name} before")
+    directory.rename(before)
     files = {}
     for path in before.rglob("*"):
         identity = mirror / "ids" / str(path.stat().st_ino)
         if path.is_file() and identity.exists():
             files[identity.read_text()] = path
-    _restore(folder, "", mirror, files)
+    _restore(directory, "", mirror, files)
     shutil.rmtree(before)
     shutil.rmtree(mirror)
-    _adopt(folder, mirror)
+    _adopt(directory, mirror)
 
 
-def _restore(folder: Path, inside: str, mirror: Path, files: dict[str, Path]) -> None:
-    target = folder / inside
+def _restore(directory: Path, inside: str, mirror: Path, files: dict[str, Path]) -> None:
+    target = directory / inside
     target.mkdir(parents=True)
     listing = _listing(mirror, inside)
     if not listing.exists():
         return
     for name, kind in json.loads(listing.read_bytes()).items():
         if kind == "folder":
-            _restore(folder, f"{inside}/{name}".lstrip("/"), mirror, files)
+            _restore(directory, f"{inside}/{name}".lstrip("/"), mirror, files)
             continue
         if kind in files:
             files.pop(kind).rename(target / name)
@@ -164,12 +164,12 @@ def _restore(folder: Path, inside: str, mirror: Path, files: dict[str, Path]) ->
         (target / name).write_bytes(kept.read_bytes() if kept.exists() else b"")
 
 
-def _adopt(folder: Path, mirror: Path) -> None:
-    """Begin a mirror with all that is there: it is on the disk."""
-    disk = SyncedDisk(folder, mirror)
-    for path in sorted(folder.rglob("*")):
+def _adopt(directory: Path, mirror: Path) -> None:
+    """Initialize a mirror with the directory's current content, which counts as durable."""
+    disk = SyncedDisk(directory, mirror)
+    for path in sorted(directory.rglob("*")):
         if path.is_file():
-            identity = disk._name_anew(path.stat().st_ino)
+            identity = disk._assign_identity(path.stat().st_ino)
             shutil.copyfile(path, disk._mirror / "files" / identity)
-    for path in (folder, *(path for path in folder.rglob("*") if path.is_dir())):
+    for path in (directory, *(path for path in directory.rglob("*") if path.is_dir())):
         disk._keep_names(path.resolve())

@@ -1,9 +1,9 @@
-"""A disk whose power can fail: bytes that were not synced are dropped, torn by sectors, or survive.
+"""A simulated disk on which a power loss drops, tears or keeps data that was not fsynced.
 
-Model: a file's bytes survive a power cut once fsync or fdatasync of it returned, its name once fsync of its directory
-did (no help of a file system that does more is counted on). Of younger writes each 512-byte sector is old or new; of
-younger changes of names the first few have happened. Directories themselves are durable at once. A mere kill loses
-nothing that was handed to the kernel.
+A file's data survives a power loss once fsync or fdatasync on it has returned, and its name once fsync on its directory
+has; no stronger file system guarantee is assumed. Each 512-byte sector of a later write is either old or new, and a
+prefix of the later directory changes survives. Creating a directory is durable immediately. Killing a process loses
+nothing that it had passed to the kernel.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ _NEVER = 1 << 60
 
 @dataclass(eq=False, slots=True)
 class _Inode:
-    """`pending`: writes since the last sync as (offset, bytes), and truncations as (size, None).
+    """A file. `pending` holds writes since the last fsync as (offset, bytes), and truncations as (size, None).
 
-    `handle` stands for inode number and generation: no other file ever has it, not even a copy of this one.
+    `handle` represents the inode number and generation, and is never shared with another file or a copy.
     """
 
     handle: int
@@ -85,7 +85,7 @@ def _resize(content: bytearray, size: int) -> None:
 
 @dataclass(slots=True)
 class _Directory:
-    """`pending`: changes of names since the last sync: (name, inode or None for no more, old name of a rename)."""
+    """A directory. `pending` holds changes since the last fsync: (name, inode or None if removed, renamed from)."""
 
     live: dict[str, _Inode] = field(default_factory=dict)
     durable: dict[str, _Inode] = field(default_factory=dict)
@@ -116,11 +116,11 @@ def _rename(names: dict[str, _Inode], name: str, inode: _Inode | None, old: str 
         names[name] = inode
 
 
-Files = dict[str, dict[str, bytes]]  # what is in a folder and those below it: folder, name, content
+Files = dict[str, dict[str, bytes]]  # a directory tree: directory path -> file name -> content
 
 
 class VirtualDisk:
-    """The disk of one host. `on_power_cut` is called when an operation meets the end of `operations_left`."""
+    """The disk of one host. `on_power_cut` is called when `operations_left` runs out."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -140,7 +140,7 @@ class VirtualDisk:
         return sum(len(inode.live) for inode in inodes.values())
 
     def lose_power(self) -> None:
-        """Keep what was synced, and of the rest what chance leaves."""
+        """Keep the fsynced data and a random part of the rest."""
         survival = self._rng.choice((0.0, 1.0, 0.5, self._rng.random()))
         seen: set[int] = set()
         for folder in self._directories.values():
@@ -152,18 +152,18 @@ class VirtualDisk:
         self.operations_left = _NEVER
 
     def copy_files(self) -> Files:
-        """Return what `cp -a` would take of it at this moment."""
+        """Return a copy of the current content, like `cp -a`."""
         return {path: {name: bytes(one.live) for name, one in f.live.items()} for path, f in self._directories.items()}
 
     def put_back(self, files: Files) -> None:
-        """Remove all there is and copy these files here: they are new ones with the old names, on the platter."""
+        """Replace all content with durable copies of these files, which get new file handles."""
         self._directories.clear()
         for path, contents in files.items():
             names = {name: self._make_inode(content) for name, content in contents.items()}
             self._directories[path] = _Directory(live=names, durable=dict(names))
 
     def set_back(self, files: Files) -> None:
-        """Give all files the bytes that they had, as a snapshot of the disk does: they stay the same files."""
+        """Roll all files back to this content, like a disk snapshot. Existing files keep their handles."""
         for path, contents in files.items():
             folder = self._directories[path]
             names = {name: folder.live.get(name) or self._make_inode() for name in contents}
@@ -175,10 +175,10 @@ class VirtualDisk:
     def _make_inode(self, content: bytes = b"") -> _Inode:
         return _Inode(self._rng.getrandbits(64), bytearray(content), content)
 
-    # --- what paths and the operating system's functions ask
+    # --- operations used by VirtualPath and VirtualOs
 
     def operate(self) -> None:
-        """Count an operation that changes something; the power may fail just before it."""
+        """Count a modifying operation, and fail the power just before it if `operations_left` has run out."""
         machine = current_machine()
         if machine is not None and not machine.is_alive:
             raise MachineDied
@@ -231,7 +231,7 @@ class VirtualDisk:
         self.operate()
         if self.fails_next_sync:
             self.fails_next_sync = False
-            if self._rng.random() < 0.5:  # the kernel forgets what it could not write, or keeps it and calls it written
+            if self._rng.random() < 0.5:  # the kernel either drops the unwritten pages or keeps them marked clean
                 inode.live = bytearray(inode.durable)
             inode.pending.clear()
             raise _error(errno.EIO, "the virtual disk")
@@ -243,7 +243,7 @@ def _error(number: int, what: str) -> OSError:
 
 
 class VirtualPath:
-    """As much of pathlib.Path as code that keeps its files on a virtual disk may use."""
+    """The subset of `pathlib.Path` that code running on a virtual disk may use."""
 
     __slots__ = ("disk", "folder", "name")
 
@@ -263,7 +263,7 @@ class VirtualPath:
 
     @property
     def parent(self) -> VirtualPath:
-        """The folder around this one; a folder at the top is its own."""
+        """The parent directory; a top-level directory is its own parent."""
         return VirtualPath(self.disk, self.folder) if self.folder else self
 
     @property
@@ -306,7 +306,7 @@ class VirtualPath:
 
 
 class VirtualFile:
-    """A buffered binary file: what was not flushed dies with the process."""
+    """A buffered binary file. Unflushed data is lost when the process dies."""
 
     def __init__(self, path: VirtualPath, inode: _Inode) -> None:
         self._disk, self._inode = path.disk, inode
@@ -361,7 +361,7 @@ class _Status:
 
 
 class VirtualOs:
-    """The functions of `os` on virtual paths and descriptors, in place of the module. No descriptor is used twice."""
+    """A replacement for the `os` module that works on virtual paths. Descriptor numbers are never reused."""
 
     O_RDONLY, O_RDWR, O_CREAT, O_TRUNC = os.O_RDONLY, os.O_RDWR, os.O_CREAT, os.O_TRUNC
     O_DIRECTORY, O_CLOEXEC, O_EXCL = os.O_DIRECTORY, os.O_CLOEXEC, os.O_EXCL
@@ -383,7 +383,7 @@ class VirtualOs:
 
     @classmethod
     def forget(cls) -> None:
-        """Close what killed machines had open, at the end of a run: it would keep their whole world."""
+        """Close the descriptors of killed machines after a run, so that the run can be garbage collected."""
         cls._descriptors.clear()
 
     def open(self, path: VirtualPath, flags: int, mode: int = 0o777) -> int:
@@ -426,7 +426,7 @@ class VirtualOs:
 
     @staticmethod
     def file_handle(path: VirtualPath) -> bytes:
-        """Do what dfs.system.file_handle does."""
+        """Return the file's handle, like dfs.system.file_handle."""
         return path.disk.inode(path).handle.to_bytes(8, "big")
 
     def listdir(self, path: VirtualPath) -> list[str]:

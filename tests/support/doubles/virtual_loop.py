@@ -1,8 +1,8 @@
-"""An asyncio event loop on virtual time, and machines that can be killed, paused and given wrong clocks.
+"""An asyncio event loop on virtual time, with machines that can be killed, paused or given skewed clocks.
 
-Everything runs in one thread and in one order: the same program with the same random numbers runs the same way again.
-A callback belongs to the machine of the context in which it was asked for, as all that it asks for in turn. Callbacks
-of a dead machine never run, those of a paused one wait: a kill needs no help of the code that is killed.
+Everything runs deterministically on one thread, so the same random numbers reproduce the same run. A callback belongs
+to the machine in whose context it was scheduled, as do the callbacks that it schedules. A dead machine's callbacks
+never run, and a paused machine's are deferred, so a kill needs no cooperation from the killed code.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, TypeVar, cast
 
-STEPS_MAX = 1_000_000  # callbacks in one run, ten times the usual: more is a loop that never waits
+STEPS_MAX = 1_000_000  # callbacks per run, ten times the usual number; more indicates a busy loop
 
 T = TypeVar("T")
 _machine: ContextVar[Machine | None] = ContextVar("virtual_machine", default=None)
 
 
 class MachineDied(BaseException):
-    """The machine that runs this code ended just now. Not an `Exception`: no handler may live through it."""
+    """The machine running this code has died. This is not an `Exception`, so that no handler can survive it."""
 
 
 class Machine:
-    """One life of a computer: from its start to its kill. What lives longer (its disk) is elsewhere."""
+    """One incarnation of a computer, from boot to kill. Its disk outlives it and is modelled separately."""
 
     def __init__(self, loop: VirtualLoop, name: str, *, clock_rate: float = 1.0, clock_start_s: float = 0.0) -> None:
         self.name = name
@@ -45,15 +45,15 @@ class Machine:
         return f"Machine({self.name})"
 
     def monotonic(self) -> float:
-        """Return the time of this machine's own clock, which may be too fast or too slow; it never goes back."""
+        """Return this machine's monotonic clock, which may run fast or slow."""
         return (self._loop.now_s - self._slept_s) * self._rate + self._ahead_s
 
     def boot_s(self) -> float:
-        """Return the time of the clock that goes on while the machine sleeps."""
+        """Return the clock that keeps running while the machine is suspended."""
         return self._loop.now_s * self._rate + self._ahead_s
 
     def jump_clock(self, seconds: float) -> None:
-        """Let the clock leap forward, as after the sleep of a virtual machine."""
+        """Advance the clock abruptly, as after a virtual machine is resumed."""
         self._ahead_s += seconds
 
     def kill(self) -> None:
@@ -64,7 +64,7 @@ class Machine:
         self.is_paused = True
 
     def resume(self) -> None:
-        """Run what came in the meantime, in its order."""
+        """Resume, and run the deferred callbacks in order."""
         self.is_paused = False
         if self._asleep_since_s is not None:
             self._slept_s += self._loop.now_s - self._asleep_since_s
@@ -74,14 +74,14 @@ class Machine:
             self._loop.make_ready(handle)
 
     def suspend(self) -> None:
-        """Pause as in the sleep of a laptop: `monotonic` stands still."""
+        """Pause as in a system suspend, during which `monotonic` stops."""
         self.is_paused, self._asleep_since_s = True, self._loop.now_s
 
     def defer(self, handle: VirtualHandle) -> None:
         self._deferred.append(handle)
 
     def run(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function as this machine."""
+        """Call a function in this machine's context."""
         return self.context.copy().run(function, *arguments)
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -90,12 +90,12 @@ class Machine:
 
 
 def current_machine() -> Machine | None:
-    """Return the machine whose code is running, `None` outside of all."""
+    """Return the machine whose code is running, or `None` outside any machine."""
     return _machine.get()
 
 
 class VirtualHandle:
-    """A callback that was asked for; what asyncio calls Handle and TimerHandle."""
+    """A scheduled callback, equivalent to asyncio's Handle and TimerHandle."""
 
     __slots__ = ("arguments", "callback", "context", "is_cancelled", "machine", "when_s")
 
@@ -117,7 +117,7 @@ class VirtualHandle:
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """The loop. `on_step(machine)` runs after each callback of a machine; `errors` collects what callbacks raised."""
+    """The event loop. `on_step(machine)` runs after each callback of a machine; `errors` collects exceptions."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -126,14 +126,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._timer_count = 0
         self.steps = 0
         self.errors: list[BaseException] = []
-        self.machines: list[Machine] = []  # all that ever were
+        self.machines: list[Machine] = []  # includes dead machines
         self._tasks: list[asyncio.Task[Any]] = []
         self.on_step: Callable[[Machine], None] = lambda _machine: None
 
     # --- running
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine to its end, jumping over the time in which nothing happens."""
+        """Run a coroutine to completion, skipping idle time."""
         previous = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
         try:
@@ -146,22 +146,22 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             asyncio._set_running_loop(previous)
 
     def _advance(self) -> None:
-        """Move the clock to the next timer when nothing is ready, and make ready what is due."""
+        """Advance the clock to the next timer if nothing is ready, and queue the timers that are due."""
         timers, ready = self._timers, self._ready
         if not ready:
             if not timers:
-                raise AssertionError("everything waits and nothing will ever happen")
+                raise AssertionError("deadlock: all tasks are waiting and no timer is scheduled")
             self.now_s = max(self.now_s, timers[0][0])
         while timers and timers[0][0] <= self.now_s:
             ready.append(heapq.heappop(timers)[2])
 
     def _run_ready(self, main: asyncio.Task[Any]) -> None:
-        """Run what is ready now, and what becomes ready by it, until nothing is or `main` has ended."""
+        """Run ready callbacks until none is left or `main` has finished."""
         ready = self._ready
         while ready and not main.done():
             self.steps += 1
             if self.steps > STEPS_MAX:
-                raise AssertionError(f"{STEPS_MAX} steps and no end: something works without waiting")
+                raise AssertionError(f"no result after {STEPS_MAX} steps: a callback is in a busy loop")
             handle = ready.popleft()
             machine = handle.machine
             if handle.is_cancelled or (machine is not None and not machine.is_alive):
@@ -173,7 +173,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 handle.context.run(handle.callback, *handle.arguments)
             except MachineDied:
                 continue
-            except Exception as error:  # noqa: BLE001 - the judge of the run must see it
+            except Exception as error:  # noqa: BLE001 - collected for the checks of the run
                 self.errors.append(error)
             if machine is not None and machine.is_alive:
                 self.on_step(machine)
@@ -181,12 +181,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def make_ready(self, handle: VirtualHandle) -> None:
         self._ready.append(handle)
 
-    # --- what asyncio asks of a loop
+    # --- the asyncio event loop interface
 
     def time(self) -> float:
         return self.now_s
 
-    def call_soon(  # type: ignore[override]  # a duck of the right shape
+    def call_soon(  # type: ignore[override]  # VirtualHandle is duck-typed
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> VirtualHandle:
         handle = VirtualHandle(self.now_s, callback, args, context)
@@ -215,13 +215,13 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: Context | None = None
     ) -> asyncio.Task[T]:
         task = asyncio.Task(coro, loop=self, name=name, context=context)
-        # One of a killed machine stays unfinished, which is no mistake.
+        # The tasks of a killed machine are expected to stay unfinished.
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         self._tasks.append(task)
         return task
 
     def close(self) -> None:
-        """Note the errors of tasks that nobody awaited; end the tasks that are left, in their order, without a word."""
+        """Collect the exceptions of tasks that were never awaited, and silently close the remaining tasks in order."""
         for task in self._tasks:
             if task.done() and getattr(task, "_log_traceback", False) and isinstance(task.exception(), Exception):
                 self.errors.append(cast(Exception, task.exception()))
@@ -257,4 +257,4 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Do nothing: what a callback raises is caught where it runs, and `close` looks at the tasks."""
+        """Do nothing: `_run_ready` catches the exceptions of callbacks, and `close` those of tasks."""

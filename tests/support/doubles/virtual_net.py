@@ -1,8 +1,8 @@
-"""A network between machines on a virtual loop: delays, partitions of any shape, connections that die or hang.
+"""A simulated network for a virtual loop, with delays, arbitrary partitions, and connections that break or hang.
 
-A connection is TCP as its users see it: bytes arrive in order and once, in pieces of any size, or the connection
-breaks. Between two connections there is no order. Through a partition nothing passes: bytes are sent again after it
-has healed, a reset is lost for good, so that the other side keeps a connection that is none (half open).
+Connections behave like TCP: bytes arrive in order and exactly once, in segments of any size, or the connection breaks.
+There is no ordering between connections. Data blocked by a partition is retransmitted after it heals, but a blocked
+reset is lost, which leaves a half-open connection.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 
 from tests.support.doubles.virtual_loop import Machine, VirtualLoop, current_machine
 
-RETRANSMIT_S = 0.2  # longest time from the end of a partition until held bytes come through
+RETRANSMIT_S = 0.2  # longest delay from the end of a partition until blocked data arrives
 Address = tuple[str, int]
 
 
@@ -36,7 +36,7 @@ class _Listener:
 
 
 class VirtualNet:
-    """All hosts, by name. A host that is in `dark` has no power: it answers nothing at all."""
+    """The network between all hosts, by name. A host in `dark` is powered off and does not respond at all."""
 
     def __init__(self, loop: VirtualLoop, rng: random.Random, *, delay_s: float) -> None:
         self.loop = loop
@@ -54,7 +54,7 @@ class VirtualNet:
         self._host_addresses[address] = name
 
     def random_delay_s(self) -> float:
-        """Mostly around `delay_s`, sometimes a multiple: what makes connections overtake each other."""
+        """Return a delay near `delay_s`, occasionally much longer, so that connections overtake each other."""
         slow = 20.0 if self.rng.random() < 0.02 else 1.0
         return self.delay_s * slow * (0.5 + self.rng.random())
 
@@ -71,24 +71,24 @@ class VirtualNet:
         self.resend()
 
     def resend(self) -> None:
-        """Let held bytes go on where the way is open again."""
+        """Retransmit blocked data on all connections that are no longer partitioned."""
         for transport in list(self.connections):
             transport.resend()
 
     def drop_machine(self, machine: Machine, *, silently: bool) -> None:
-        """End all that a killed machine had open; its kernel tells the others unless the power went (`silently`)."""
+        """Close a killed machine's sockets. Its peers receive a reset unless it lost power (`silently`)."""
         for address in [address for address, one in self.listeners.items() if one.machine is machine]:
             del self.listeners[address]
         for transport in [one for one in self.connections if one.machine is machine]:
             transport.vanish(silently=silently)
 
     def cut(self, first: str, second: str) -> None:
-        """Reset the connections between two hosts, as a router that forgot them does."""
+        """Reset the connections between two hosts, like a router that has lost its connection state."""
         for transport in list(self.connections):
             if transport.host == first and transport.peer_host == second:
                 transport.break_off()
 
-    # --- what the loop asks
+    # --- operations used by the loop
 
     def listen(self, address: Address, make_protocol: Callable[[], asyncio.Protocol]) -> _Listener:
         machine = current_machine()
@@ -107,7 +107,7 @@ class VirtualNet:
         source, target = machine.name, self._host_addresses[address[0]]
         await asyncio.sleep(self.random_delay_s())
         while not (self.is_open(source, target) and self.is_open(target, source)):  # noqa: ASYNC110
-            await asyncio.sleep(RETRANSMIT_S)  # a SYN is sent again; who waits has a timeout
+            await asyncio.sleep(RETRANSMIT_S)  # SYN retransmission; the caller applies a timeout
         listener = self.listeners.get(address)
         if listener is None:
             raise ConnectionRefusedError(111, "Connection refused")
@@ -135,12 +135,12 @@ class VirtualTransport(asyncio.Transport):
         self.protocol: asyncio.Protocol | None = None
         self.pending_protocol: Callable[[], asyncio.Protocol] | None = None
         self._is_closed = False
-        self._flying: deque[bytes] = deque()  # on the way to the peer, each with a timer
+        self._flying: deque[bytes] = deque()  # in transit to the peer, each with a timer
         self._held: deque[bytes] = deque()  # stopped by a partition
         self._inbox: list[bytes] = []  # arrived before it was accepted
         self._arrives_s = 0.0  # when the last byte sent so far arrives
 
-    # --- the interface of asyncio
+    # --- the asyncio transport interface
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._is_closed or not self.machine.is_alive:
@@ -170,10 +170,10 @@ class VirtualTransport(asyncio.Transport):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return (self.peer_host, 0) if name == "peername" else default
 
-    # --- the way of the bytes
+    # --- delivery
 
     def accept(self) -> None:
-        """Run on the accepting machine."""
+        """Accept the connection. This runs on the accepting machine."""
         if self.pending_protocol is None or self._is_closed:
             return
         self.protocol = self.pending_protocol()
@@ -186,7 +186,7 @@ class VirtualTransport(asyncio.Transport):
         net = self._net
         self._flying.append(data)
         self._arrives_s = max(self._arrives_s, net.loop.time() + net.random_delay_s())
-        net.loop.call_at(self._arrives_s, self._arrive, context=_NOWHERE)
+        net.loop.call_at(self._arrives_s, self._arrive, context=_NO_MACHINE)
 
     def _arrive(self) -> None:
         data = self._flying.popleft()
@@ -198,7 +198,7 @@ class VirtualTransport(asyncio.Transport):
     def resend(self) -> None:
         if self._held and self._net.is_open(self.host, self.peer_host):
             delay_s = self._net.rng.random() * RETRANSMIT_S
-            self._net.loop.call_later(delay_s, self._resend, context=_NOWHERE)
+            self._net.loop.call_later(delay_s, self._resend, context=_NO_MACHINE)
 
     def _resend(self) -> None:
         while self._held and self._net.is_open(self.host, self.peer_host):
@@ -208,14 +208,14 @@ class VirtualTransport(asyncio.Transport):
         peer, net = self.peer, self._net
         assert peer is not None
         if peer.is_closing():
-            if net.is_open(peer.host, self.host):  # nobody is there: the kernel answers with a reset
+            if net.is_open(peer.host, self.host):  # the peer has closed, so its kernel answers with a reset
                 self.reset_by_peer()
             return
         net.delivered += len(data)
         net.loop.call_soon(peer.receive, data, context=peer.machine.context.copy())
 
     def receive(self, data: bytes) -> None:
-        """Run on the receiving machine."""
+        """Deliver data. This runs on the receiving machine."""
         net = self._net
         net.digest.update(f"{net.loop.time():.9f} {self.host}<{self.peer_host} {len(data)} ".encode())
         net.digest.update(data)
@@ -229,7 +229,7 @@ class VirtualTransport(asyncio.Transport):
         else:
             self.protocol.data_received(data)
 
-    # --- ends
+    # --- closing
 
     def _forget(self) -> None:
         self._is_closed = True
@@ -237,12 +237,12 @@ class VirtualTransport(asyncio.Transport):
         self._net.connections.remove(self)
 
     def break_off(self) -> None:
-        """Close this end at once; the other learns of it if it can be reached."""
+        """Close this end immediately, and reset the peer if it is reachable."""
         self.reset_by_peer()
         self._reset_peer()
 
     def vanish(self, *, silently: bool) -> None:
-        """End with the machine: its code hears nothing any more."""
+        """Close this end because its machine died, without calling its protocol."""
         self._forget()
         if not silently:
             self._reset_peer()
@@ -251,7 +251,7 @@ class VirtualTransport(asyncio.Transport):
         net, peer = self._net, self.peer
         if peer is not None and net.is_open(self.host, self.peer_host):
             when_s = max(self._arrives_s, net.loop.time() + net.random_delay_s())
-            net.loop.call_at(when_s, peer.reset_by_peer, context=_NOWHERE)
+            net.loop.call_at(when_s, peer.reset_by_peer, context=_NO_MACHINE)
 
     def reset_by_peer(self) -> None:
         if not self._is_closed:
@@ -263,4 +263,4 @@ class VirtualTransport(asyncio.Transport):
             self.protocol.connection_lost(None)
 
 
-_NOWHERE = Context()  # of events that belong to no machine
+_NO_MACHINE = Context()  # for events that belong to no machine

@@ -1,1 +1,1 @@
-"""The masters' real Raft code under simulated faults (`make sim`), and short ways to drive it from a unit test."""
+"""Deterministic simulation of the masters' Raft code under faults (`make sim`), and helpers for Raft unit tests."""

@@ -1,6 +1,6 @@
-"""Run seeds of the simulated masters: `python -m tests.support.raft --seed 17` or `--count 2000 [--first 0]`.
+"""Run the Raft simulation: `python -m tests.support.raft --seed 17` or `--count 2000 [--first 0]`.
 
-With `--mutation NAME` (or `all`) the masters lack a safety: the seeds are run until one finds it out.
+`--mutation NAME` (or `all`) disables a safety mechanism and runs seeds until one detects it.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from concurrent.futures import ProcessPoolExecutor
 from tests.support.raft.mutations import MUTATIONS, run_mutated
 from tests.support.raft.simulation import Outcome, run
 
-SEEDS_PER_TASK = 8  # handed to a process at a time
+SEEDS_PER_TASK = 8  # seeds passed to a worker process at a time
 
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="tests.support.raft", description="simulate masters under faults")
-    parser.add_argument("--seed", type=int, help="replay one seed, twice, and tell its story")
-    parser.add_argument("--count", type=int, default=100, help="how many seeds to run")
-    parser.add_argument("--first", type=int, default=0, help="the first of them")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes to run them in")
-    parser.add_argument("--mutation", choices=[*MUTATIONS, "all"], help="a safety to take away (or all in turn)")
+    parser.add_argument("--seed", type=int, help="trace one seed, and run it again to check that it is reproducible")
+    parser.add_argument("--count", type=int, default=100, help="number of seeds to run")
+    parser.add_argument("--first", type=int, default=0, help="first seed")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of worker processes")
+    parser.add_argument("--mutation", choices=[*MUTATIONS, "all"], help="safety mechanism to disable (or each in turn)")
     options = parser.parse_args(arguments)
     if options.seed is not None:
         return replay(options.seed, options.mutation)
@@ -33,7 +33,7 @@ def main(arguments: list[str] | None = None) -> int:
     if options.mutation is None:
         return run_many(seeds, jobs)
     names = list(MUTATIONS) if options.mutation == "all" else [options.mutation]
-    return max([find_out(name, seeds, jobs) for name in names])
+    return max([detect(name, seeds, jobs) for name in names])
 
 
 def replay(seed: int, mutation: str | None) -> int:
@@ -64,33 +64,31 @@ def run_many(seeds: range, jobs: int) -> int:
     seconds = time.monotonic() - begun_s
     _print(f"{len(seeds)} seeds, {calls} calls, {seconds:.1f} s ({seconds / max(1, len(seeds)):.3f} s each)")
     if failed:
-        _print(f"{len(failed)} failed; look into one: make sim SEED={failed[0]}")
+        _print(f"{len(failed)} failed; replay one with: make sim SEED={failed[0]}")
     return 1 if failed else 0
 
 
-def find_out(mutation: str, seeds: range, jobs: int) -> int:
-    """Look for the first seed that fails without a safety; return 0 when there is one."""
-    _print(f"{mutation} ({MUTATIONS[mutation].faults}): without {MUTATIONS[mutation].takes_away}")
+def detect(mutation: str, seeds: range, jobs: int) -> int:
+    """Search for the first seed that detects a mutation; return 0 if there is one."""
+    _print(f"{mutation}: without {MUTATIONS[mutation].disables}")
     begun_s = time.monotonic()
     attempt = functools.partial(run_mutated, mutation)
     with ProcessPoolExecutor(jobs) as pool:
-        for first in range(
-            seeds.start, seeds.stop, jobs * SEEDS_PER_TASK
-        ):  # a few at a time: the first failure ends it
+        for first in range(seeds.start, seeds.stop, jobs * SEEDS_PER_TASK):  # small batches, to stop early
             some = range(first, min(seeds.stop, first + jobs * SEEDS_PER_TASK))
             for outcome in pool.map(attempt, some, chunksize=max(1, SEEDS_PER_TASK // 2)):
                 if outcome.failure is not None:
-                    _print(f"  found out after {outcome.seed - seeds.start + 1} seeds, {_summary(outcome)}")
+                    _print(f"  detected after {outcome.seed - seeds.start + 1} seeds, {_summary(outcome)}")
                     return 0
-    _print(f"  NOT FOUND OUT by {len(seeds)} seeds in {time.monotonic() - begun_s:.0f} s")
+    _print(f"  NOT DETECTED by {len(seeds)} seeds in {time.monotonic() - begun_s:.0f} s")
     return 1
 
 
 def _summary(outcome: Outcome) -> str:
     return (
-        f"seed {outcome.seed}: {outcome.failure or 'all rules kept'}\n  {outcome.done} calls, {outcome.unknown} with "
-        f"unknown outcome, {outcome.steps} steps in {outcome.virtual_s:.1f} virtual s, digest {outcome.digest}, "
-        f"faults {outcome.faults}"
+        f"seed {outcome.seed}: {outcome.failure or 'all invariants held'}\n  {outcome.done} calls, "
+        f"{outcome.unknown} with unknown outcome, {outcome.steps} steps in {outcome.virtual_s:.1f} virtual s, "
+        f"digest {outcome.digest}, faults {outcome.faults}"
     )
 
 

@@ -1,4 +1,4 @@
-"""Clients of simulated masters, and the history of what they saw."""
+"""Simulated clients, and the history of their calls for the linearizability check."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from dfs.errors import DfsError, NotFound, NotLeader
 from dfs.master.state.commands import encode_command
 from dfs.net.messages import Delete, ErrorReply, MakeDirectory, Message, Mutation, RemoveDirectory, Touch
 from dfs.net.parts import CallId
-from tests.support.raft.referee import RuleBroken
-from tests.support.raft.world import Life, MasterHost, RaftWorld
+from tests.support.raft.invariants import InvariantViolation
+from tests.support.raft.world import Incarnation, MasterHost, RaftWorld
 
-Request = Callable[[Life], Awaitable[Any]]
-_NOWHERE = Context()  # of replies on their way
-_DEFINITE = {"already_exists": "exists", "not_found": "missing"}  # error codes that are results
+Request = Callable[[Incarnation], Awaitable[Any]]
+_NO_MACHINE = Context()  # for messages in transit, which belong to no machine
+_DEFINITE = {"already_exists": "exists", "not_found": "missing"}  # error codes that count as results
 
 
 def _step(state: Any, name: str, argument: Any) -> tuple[Any, Hashable]:
-    """One path: None when there is nothing, else the time of a file, or `directory`."""
+    """Apply a call to the reference model of one path: None if absent, else a file's mtime or `directory`."""
     if name == "read":
         return state, state
     if name == "touch":
@@ -36,7 +36,7 @@ MODEL = Model(None, _step)
 
 
 class History:
-    """All calls of all clients in the order of their begins and ends."""
+    """The calls of all clients, with their start and end events in one total order."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
@@ -48,7 +48,7 @@ class History:
 
 
 class Client:
-    """One client after another under the same name: one that does not know an outcome gives its session up."""
+    """A sequential client, which starts a new session after any call with an unknown outcome."""
 
     def __init__(self, world: RaftWorld, name: str, history: History, keys: int) -> None:
         self.name = name
@@ -63,7 +63,7 @@ class Client:
     async def work_until(self, end_s: float, think_s: float) -> None:
         while self._world.loop.time() < end_s:
             await asyncio.sleep(self._rng.expovariate(1.0) * think_s)
-            await self.call(*self._random_operation(), patience_s=self._rng.uniform(0.5, 3.0))
+            await self.call(*self._random_operation(), timeout_s=self._rng.uniform(0.5, 3.0))
 
     def _random_operation(self) -> tuple[str, str, Any]:
         key = f"/k{self._rng.randrange(self._keys)}"
@@ -78,12 +78,12 @@ class Client:
             return key, "touch", int(self.name[1:]) * 1_000_000 + self._values
         return key, "delete", None
 
-    async def call(self, key: str, name: str, argument: Any, *, patience_s: float) -> Any:
-        """Do one call and write it down; return its result or `UNKNOWN`."""
+    async def call(self, key: str, name: str, argument: Any, *, timeout_s: float) -> Any:
+        """Perform one call and record it; return its result or `UNKNOWN`."""
         history = self._history
         begun = history.next_event()
         request = self._read(key) if name == "read" else self._mutation(key, name, argument)
-        result = await self._insist(request, patience_s)
+        result = await self._retry(request, timeout_s)
         if result is UNKNOWN:
             self.unknown += 1
             self._session = b""
@@ -96,10 +96,10 @@ class Client:
         )
         return result
 
-    async def _insist(self, request: Request, patience_s: float) -> Any:
-        """Send a request to one master after another until one answers for good."""
+    async def _retry(self, request: Request, timeout_s: float) -> Any:
+        """Retry a request on the masters until one returns a result or the deadline passes."""
         loop, rng = self._world.loop, self._rng
-        deadline_s = loop.time() + patience_s
+        deadline_s = loop.time() + timeout_s
         while loop.time() < deadline_s:
             outcome = await self._ask(self._world.hosts[self._target], request, rng.uniform(0.2, 1.0))
             if not isinstance(outcome, DfsError) and outcome is not UNKNOWN:
@@ -110,7 +110,7 @@ class Client:
         return UNKNOWN
 
     async def _ask(self, host: MasterHost, request: Request, timeout_s: float) -> Any:
-        """Return what `request` returned or raised on the host; `UNKNOWN` when nothing came back."""
+        """Return what `request` returned or raised on the host, or `UNKNOWN` if no reply arrived."""
         world, net = self._world, self._world.net
         answer: asyncio.Future[Any] = world.loop.create_future()
 
@@ -118,29 +118,29 @@ class Client:
             if not answer.done() and net.is_open(host.name, self.name):
                 answer.set_result(outcome)
 
-        async def serve(life: Life) -> None:
+        async def serve(process: Incarnation) -> None:
             outcome: Any
             try:
-                outcome = await request(life)
-            except (DfsError, RuleBroken) as error:
+                outcome = await request(process)
+            except (DfsError, InvariantViolation) as error:
                 outcome = error
-            world.loop.call_later(net.random_delay_s(), settle, outcome, context=_NOWHERE)
+            world.loop.call_later(net.random_delay_s(), settle, outcome, context=_NO_MACHINE)
 
         def arrive() -> None:
-            life = host.life
+            process = host.process
             if not net.is_open(self.name, host.name):
                 return
-            if life is None or not life.is_started:
-                world.loop.call_later(net.random_delay_s(), settle, UNKNOWN, context=_NOWHERE)
+            if process is None or not process.is_started:
+                world.loop.call_later(net.random_delay_s(), settle, UNKNOWN, context=_NO_MACHINE)
             else:
-                life.machine.spawn(serve(life))
+                process.machine.spawn(serve(process))
 
-        world.loop.call_later(net.random_delay_s(), arrive, context=_NOWHERE)
+        world.loop.call_later(net.random_delay_s(), arrive, context=_NO_MACHINE)
         try:
             outcome = await asyncio.wait_for(answer, timeout_s)
         except TimeoutError:
             return UNKNOWN
-        if isinstance(outcome, RuleBroken):
+        if isinstance(outcome, InvariantViolation):
             raise outcome
         return outcome
 
@@ -150,8 +150,8 @@ class Client:
         self._sequence += 1
         command = self._command(key, name, argument)
 
-        async def propose(life: Life) -> Any:
-            reply = await life.log.propose(encode_command(life.host.wall_ms(), command), 2.0)
+        async def propose(process: Incarnation) -> Any:
+            reply = await process.log.propose(encode_command(process.host.wall_ms(), command), 2.0)
             return _result_of(reply)
 
         return propose
@@ -167,10 +167,10 @@ class Client:
         return Delete(call, key, skip_trash=True)
 
     def _read(self, key: str) -> Request:
-        async def read(life: Life) -> Any:
-            await life.log.read_barrier(2.0)
+        async def read(process: Incarnation) -> Any:
+            await process.log.read_barrier(2.0)
             try:
-                status = life.state.stat(key)
+                status = process.state.stat(key)
             except NotFound:
                 return None
             return status.mtime_ms if int(key[2:]) % 3 != 2 else "directory"
@@ -182,5 +182,5 @@ def _result_of(reply: Message) -> str:
     if not isinstance(reply, ErrorReply):
         return "ok"
     if reply.code not in _DEFINITE:
-        raise RuleBroken(f"a call of a correct client ended in {reply.code}: {reply.text}")
+        raise InvariantViolation(f"a valid call failed with {reply.code}: {reply.text}")
     return _DEFINITE[reply.code]

@@ -1,4 +1,4 @@
-"""The masters of one replicated log in one event loop, over loopback: started, stopped, crashed, cut off, wiped."""
+"""A group of real Raft nodes in one event loop over loopback, which tests can start, stop, crash, isolate and wipe."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from dfs.net.auth import ClusterKey
 from dfs.raft.log import RaftLog
 
 KEY = ClusterKey.from_secret(b"a secret of thirty-two bytes, ok", "test")
-WAIT_S = 120.0  # processor time is scarce where many tests run at once
+WAIT_S = 120.0  # generous, because parallel tests compete for the CPU
 POLL_S = 0.01
 
 
 class CommandList:
-    """The list of applied commands; the result of one is its place, from 1. `poison` raises."""
+    """A state machine that lists its commands and returns each one's position, from 1. `poison` raises."""
 
     level = LEVEL_FIRST
 
@@ -45,13 +45,13 @@ class CommandList:
 
 
 class RaftGroup:
-    """`size` masters called m1, m2…; `logs` has those that run, `machines` the last life of each."""
+    """`size` masters named m1, m2 and so on. `logs` holds the running ones, `machines` each one's latest state."""
 
-    ELECTION_TIMEOUT_S = (1.0, 2.0)  # all masters stand still when this process has to wait for a processor
+    ELECTION_TIMEOUT_S = (1.0, 2.0)  # long, because all masters stall together when this process waits for a CPU
     MACHINE: type[CommandList] = CommandList
 
-    def __init__(self, folder: Path, size: int = 3) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, size: int = 3) -> None:
+        self.directory = directory
         self.peers = {f"m{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(size), 1)}
         self.logs: dict[str, RaftLog] = {}
         self.machines: dict[str, CommandList] = {}
@@ -59,12 +59,12 @@ class RaftGroup:
         self.leaderships: list[tuple[str, bool]] = []
 
     def make(self, name: str, *, key: ClusterKey = KEY, listed: Collection[str] = ()) -> RaftLog:
-        """Return a log of this name on its folder, with a new machine; `listed`: those in its file, if not all."""
+        """Create a master's log with a new state machine. `listed` names the masters it knows (default: all)."""
         machine = self.machines[name] = self.MACHINE()
         return RaftLog(
             name=name,
             peers={peer: address for peer, address in self.peers.items() if peer in (listed or self.peers)},
-            data_dir=self.folder / name,
+            data_dir=self.directory / name,
             key=key,
             machine=machine,
             election_timeout_s=self.ELECTION_TIMEOUT_S,
@@ -80,12 +80,12 @@ class RaftGroup:
             self.logs[name] = log
 
     async def stop(self, *names: str) -> None:
-        """Stop cleanly: a leader hands over first."""
+        """Shut masters down cleanly; a leader transfers leadership first."""
         for name in names or tuple(self.logs):
             await self.logs.pop(name).close()
 
     async def crash(self, *names: str) -> None:
-        """Stop as a crash does: nothing is handed over, nothing more is said."""
+        """Stop masters as in a crash, without a leadership transfer or any further message."""
         for name in names or tuple(self.logs):
             log = self.logs.pop(name)
             log.node.transport.close()
@@ -93,23 +93,23 @@ class RaftGroup:
             await log.close()
 
     async def lose_disk(self, name: str) -> None:
-        """Crash a master, if it runs, and empty its folder."""
+        """Crash a master if it is running, and delete its data directory."""
         if name in self.logs:
             await self.crash(name)
-        shutil.rmtree(self.folder / name)
+        shutil.rmtree(self.directory / name)
 
-    def copy_folder(self, name: str) -> Path:
-        """Copy the folder of a master that does not run, as `cp -a` does; return the copy."""
-        copy = self.folder / f"copy {len(list(self.folder.iterdir()))} of {name}"
-        return Path(shutil.copytree(self.folder / name, copy))
+    def copy_directory(self, name: str) -> Path:
+        """Copy a stopped master's data directory like `cp -a`, and return the copy's path."""
+        copy = self.directory / f"copy {len(list(self.directory.iterdir()))} of {name}"
+        return Path(shutil.copytree(self.directory / name, copy))
 
     def put_back(self, name: str, copy: Path) -> None:
-        """Replace the folder of a master that does not run by a copy."""
-        shutil.rmtree(self.folder / name)
-        shutil.copytree(copy, self.folder / name)
+        """Replace a stopped master's data directory with a copy."""
+        shutil.rmtree(self.directory / name)
+        shutil.copytree(copy, self.directory / name)
 
     def isolate(self, name: str) -> None:
-        """Drop all that a master would send, and all that it would hear."""
+        """Block all messages to and from a master."""
         transport = self.logs[name].node.transport
         transport.__dict__.update(flush=lambda: None, say=lambda *_: True, link_messages=lambda *_: None)
 
@@ -126,7 +126,7 @@ class RaftGroup:
         return found()[0], self.logs[found()[0]]
 
     async def propose(self, command: bytes) -> Any:
-        """Propose at whoever leads, until it is acknowledged."""
+        """Propose a command on the current leader, retrying until it is acknowledged."""
         deadline_s = time.monotonic() + WAIT_S
         while True:
             _, log = await self.leader()
@@ -137,7 +137,7 @@ class RaftGroup:
                 await asyncio.sleep(POLL_S)
 
     async def agree(self) -> list[bytes]:
-        """Wait until all running machines are equal, and return their commands."""
+        """Wait until the state machines of all running masters are equal, and return their commands."""
         machines = [self.machines[name] for name in self.logs]
         await wait_until(
             lambda: all(machine.commands == machines[0].commands for machine in machines), "all masters agree"
@@ -145,7 +145,7 @@ class RaftGroup:
         return machines[0].commands
 
     async def check_all_have(self, wanted: list[bytes]) -> None:
-        """Wait until all running machines have applied these commands and no others."""
+        """Wait until all running masters have applied exactly these commands."""
         await wait_until(
             lambda: all(self.machines[name].commands == wanted for name in self.logs), f"all masters have {wanted}"
         )
@@ -155,20 +155,39 @@ class RaftGroup:
             lambda: all(log.status().role != "joining" for log in self.logs.values()), "all masters are members"
         )
 
+    async def until_join_rounds(self, *names: str) -> None:
+        """Wait until each named master has finished two more rounds of join queries, or has been admitted."""
+        memberships = [self.logs[name].node.membership for name in names]
+        goals = [(membership, membership.round + 3) for membership in memberships]  # the current round is partial
+        await wait_until(lambda: all(one.is_member or one.round >= goal for one, goal in goals), "two join rounds")
+
+    async def until_campaigns(self, *names: str) -> None:
+        """Wait until each named member has finished another pre-vote round, and assert that none of them won it."""
+        nodes = [self.logs[name].node for name in names]
+        terms = [node.journal.term for node in nodes]
+        goals = [node._prevote_round.number + 2 for node in nodes]  # a round ends when the next one begins
+
+        def is_decided() -> bool:
+            has_new_term = [node.journal.term for node in nodes] != terms
+            return has_new_term or all(n._prevote_round.number >= goal for n, goal in zip(nodes, goals, strict=True))
+
+        await wait_until(is_decided, "a pre-vote round")
+        assert [node.journal.term for node in nodes] == terms, "an election was started"
+
 
 async def wait_until(condition: Callable[[], bool], what: str) -> None:
     deadline_s = time.monotonic() + WAIT_S
     while not condition():
-        assert time.monotonic() < deadline_s, f"never happened: {what}"
+        assert time.monotonic() < deadline_s, f"timed out waiting for: {what}"
         await asyncio.sleep(POLL_S)
 
 
 def run_group(scenario: Callable[[RaftGroup], Awaitable[None]], *, size: int = 3) -> None:
-    """Run a scenario on masters that are not started yet, in a loop of its own; end them like a crash."""
+    """Run a scenario in a new event loop on a group that is not yet started, then crash all masters."""
 
     async def main() -> None:
-        with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-            group = RaftGroup(Path(folder), size)
+        with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+            group = RaftGroup(Path(directory), size)
             try:
                 await scenario(group)
             finally:

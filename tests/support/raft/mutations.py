@@ -1,9 +1,7 @@
-"""Masters with one safety taken away: what a simulation that proves anything must find out.
+"""Mutations that each disable one safety mechanism, to show that the simulation detects its absence.
 
-Each names the fault of the library's study whose cure it removes. tests/sim has seeds that find them out; `python -m
-tests.support.raft --mutation NAME` looks for more.
-
-The letters are those of docs/internals/raft-simulation.md, which also says which cures no simulation can miss, and why.
+tests/sim/test_raft_mutations.py lists a detecting seed for each, and `python -m tests.support.raft --mutation NAME`
+searches for one. docs/internals/raft-simulation.md maps the mutations to the defects that they reintroduce.
 """
 
 from __future__ import annotations
@@ -36,22 +34,21 @@ from tests.support.doubles.virtual_loop import Machine
 from tests.support.raft import world
 from tests.support.raft.simulation import Outcome, run
 
-Change = tuple[Any, str, Any]  # owner, name, the value to be there instead
+Change = tuple[Any, str, Any]  # owner, attribute name, replacement
 MUTATIONS: dict[str, Mutation] = {}
 
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """`faults`: letters of the study. `changes` makes the list anew for each use."""
+    """A set of patches. `disables` describes the disabled mechanism; `changes` builds the patches for each use."""
 
     name: str
-    faults: str
-    takes_away: str
+    disables: str
     changes: Callable[[], list[Change]]
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Take the safety away for the length of a run."""
+        """Apply the patches for the duration of a run."""
         changes = self.changes()
         before = [(owner, name, vars(owner).get(name)) for owner, name, _ in changes]
         try:
@@ -66,10 +63,10 @@ class Mutation:
                     setattr(owner, name, value)
 
 
-def _mutation(faults: str, takes_away: str) -> Callable[[Callable[[], list[Change]]], Callable[[], list[Change]]]:
+def _mutation(disables: str) -> Callable[[Callable[[], list[Change]]], Callable[[], list[Change]]]:
     def register(changes: Callable[[], list[Change]]) -> Callable[[], list[Change]]:
         name = changes.__name__.strip("_")
-        MUTATIONS[name] = Mutation(name, faults, takes_away, changes)
+        MUTATIONS[name] = Mutation(name, disables, changes)
         return changes
 
     return register
@@ -81,37 +78,37 @@ def _ignore(*_arguments: Any, **_named: Any) -> None: ...
 # --- the disk ---------------------------------------------------------------------------------------------------
 
 
-@_mutation("b1", "fdatasync of the journal")
+@_mutation("fdatasync of the journal")
 def _journal_not_synced() -> list[Change]:
     return [(VirtualOs, "fdatasync", _ignore)]
 
 
-@_mutation("b1", "fsync of directories after a rename")
+@_mutation("fsync of directories after a rename")
 def _directories_not_synced() -> list[Change]:
     return [(module, "sync_directory", _ignore) for module in (raft_journal, membership, checkpoint)]
 
 
-@_mutation("b1", "fsync of checkpoint files before their rename")
+@_mutation("fsync of checkpoint files before their rename")
 def _checkpoint_not_synced() -> list[Change]:
-    def make(folder: Path, *, fsync: bool) -> CheckpointFolder:
+    def make(directory: Path, *, fsync: bool) -> CheckpointFolder:
         del fsync
-        return CheckpointFolder(folder, fsync=False)
+        return CheckpointFolder(directory, fsync=False)
 
     return [(raft_node, "CheckpointFolder", make)]
 
 
-@_mutation("b1", "writing and syncing the tail again that a killed process left in the page cache")
+@_mutation("rewriting and fsyncing the journal tail that a killed process left in the page cache")
 def _adopted_tail_not_synced() -> list[Change]:
     return [(Journal, "_adopt_tail", _ignore)]
 
 
-@_mutation("b4", "the CRC of journal records")
+@_mutation("the CRC of journal records")
 def _records_without_crc() -> list[Change]:
-    # Records are torn most often where a thread writes them, and takes its time: on disks that are never quick.
-    return [(records, "crc32c", lambda _data, _seed=0: 0), (world, "QUICK_SHARE", 0.0)]
+    # Torn records are most likely with the writer thread, so the disks are never fast enough for inline writes.
+    return [(records, "crc32c", lambda _data, _seed=0: 0), (world, "FAST_DISK_SHARE", 0.0)]
 
 
-@_mutation("b5", "the record that says that a tail of the log was cut")
+@_mutation("the TRUNCATE record")
 def _truncation_not_recorded() -> list[Change]:
     def truncate_from(journal: Journal, position: int) -> None:
         if position < len(journal.entries):
@@ -123,12 +120,12 @@ def _truncation_not_recorded() -> list[Change]:
     return [(Journal, "truncate_from", truncate_from)]
 
 
-@_mutation("b1", "the gate: messages leave before the records that they speak of are on disk")
+@_mutation("holding messages until the records they depend on are on disk")
 def _messages_before_disk() -> list[Change]:
     return [(RaftTransport, "durable", property(lambda transport: transport._journal.sequence))]
 
 
-@_mutation("b1", "the leader's own disk in the majority that commits an entry")
+@_mutation("waiting for the leader's own fsync before committing")
 def _own_disk_not_awaited() -> list[Change]:
     return [(Journal, "durable_index", property(lambda journal: journal.last_index, _ignore))]
 
@@ -136,7 +133,7 @@ def _own_disk_not_awaited() -> list[Change]:
 # --- terms and votes ----------------------------------------------------------------------------------------------
 
 
-@_mutation("a", "term and vote on disk")
+@_mutation("persisting the term and the vote")
 def _term_and_vote_in_memory() -> list[Change]:
     def set_vote(journal: Journal, term: int, vote: str | None) -> None:
         journal.term, journal.vote = term, vote
@@ -144,7 +141,7 @@ def _term_and_vote_in_memory() -> list[Change]:
     return [(Journal, "set_vote", set_vote)]
 
 
-@_mutation("a", "the vote on disk (the term is)")
+@_mutation("persisting the vote (the term is still persisted)")
 def _vote_in_memory() -> list[Change]:
     encode = records.encode_record
 
@@ -154,16 +151,16 @@ def _vote_in_memory() -> list[Change]:
     return [(raft_journal, "encode_record", encode_record)]
 
 
-@_mutation("d2", "counting each voter once")
+@_mutation("counting each voter once")
 def _votes_counted_per_message() -> list[Change]:
-    def vote(gate: MessageFilter, peer: str, message: Vote) -> None:
-        if message.term == gate._journal.term:
-            gate._engine.step(peer, message)
+    def vote(filter_: MessageFilter, peer: str, message: Vote) -> None:
+        if message.term == filter_._journal.term:
+            filter_._engine.step(peer, message)
 
     return [(MessageFilter, "_vote", vote)]
 
 
-@_mutation("f1", "the pre-vote before an election")
+@_mutation("the pre-vote before an election")
 def _election_without_prevote() -> list[Change]:
     def begin(node: RaftNode, _now: float) -> None:
         node.engine.may_campaign = True
@@ -172,12 +169,12 @@ def _election_without_prevote() -> list[Change]:
     return [(RaftNode, "_begin_prevote", begin)]
 
 
-@_mutation("f1", "refusing votes while a leader is heard")
+@_mutation("refusing votes while a leader is active")
 def _votes_beside_a_leader() -> list[Change]:
-    return [(MessageFilter, "_hears_a_leader", lambda _gate: False)]
+    return [(MessageFilter, "_has_active_leader", lambda _filter: False)]
 
 
-@_mutation("f3", "telling a sender of an older term about the present one")
+@_mutation("sending the current term to a sender with an older one")
 def _stale_senders_not_told() -> list[Change]:
     return [(MessageFilter, "_send_stale", _ignore)]
 
@@ -185,49 +182,49 @@ def _stale_senders_not_told() -> list[Change]:
 # --- entries and replies -----------------------------------------------------------------------------------------
 
 
-@_mutation("c", "taking only what is new from a message of entries")
+@_mutation("dropping entries that already match from an AppendEntries")
 def _resent_entries_truncate() -> list[Change]:
-    def take(gate: MessageFilter, peer: str, message: Append) -> None:
-        gate._engine.step(peer, message)
+    def take(filter_: MessageFilter, peer: str, message: Append) -> None:
+        filter_._engine.step(peer, message)
 
-    return [(MessageFilter, "_take_entries", take)]
+    return [(MessageFilter, "_accept_entries", take)]
 
 
-@_mutation("d1", "the term of a reply, and that it must be about entries of the own log")
+@_mutation("checking a reply's term and index")
 def _replies_without_term() -> list[Change]:
-    def take(gate: MessageFilter, peer: str, message: AppendReply) -> None:
-        if gate._engine.is_leader:
-            gate._engine.step(peer, message)
+    def take(filter_: MessageFilter, peer: str, message: AppendReply) -> None:
+        if filter_._engine.is_leader:
+            filter_._engine.step(peer, message)
 
     return [(MessageFilter, "_append_reply", take)]
 
 
-@_mutation("k1", "a piece of a checkpoint commits nothing")
+@_mutation("ignoring the commit index in a checkpoint piece")
 def _checkpoint_piece_commits() -> list[Change]:
-    def take(gate: MessageFilter, peer: str, message: AppendPiece) -> None:
-        if gate._is_stale(peer, message.term):
+    def take(filter_: MessageFilter, peer: str, message: AppendPiece) -> None:
+        if filter_._is_stale(peer, message.term):
             return
-        gate._engine.answered_serial = message.serial
-        gate._engine.step(peer, message)
+        filter_._engine.answered_serial = message.serial
+        filter_._engine.step(peer, message)
 
     return [(MessageFilter, "_append_piece", take)]
 
 
-@_mutation("k1", "a message commits only as far as the log was compared: entries that do not follow the own ones")
+@_mutation("ignoring the commit index in an AppendEntries that does not match the log")
 def _mismatch_commits_the_tail() -> list[Change]:
-    disagree = MessageFilter._disagree
+    disagree = MessageFilter._reject_mismatch
 
-    def hear_all(gate: MessageFilter, peer: str, message: Append, previous: int) -> None:
-        gate._engine.follow(peer, message.term, message.commit_index)
-        disagree(gate, peer, message, previous)
+    def hear_all(filter_: MessageFilter, peer: str, message: Append, previous: int) -> None:
+        filter_._engine.follow(peer, message.term, message.commit_index)
+        disagree(filter_, peer, message, previous)
 
-    return [(MessageFilter, "_disagree", hear_all)]
+    return [(MessageFilter, "_reject_mismatch", hear_all)]
 
 
 # --- leadership and reads ------------------------------------------------------------------------------------------
 
 
-@_mutation("f2", "stepping down without a majority of followers")
+@_mutation("stepping down without a quorum")
 def _lonely_leader_stays() -> list[Change]:
     make: Any = vars(raft_engine)["SyncObjConf"]
 
@@ -237,27 +234,27 @@ def _lonely_leader_stays() -> list[Change]:
     return [(raft_engine, "SyncObjConf", conf)]
 
 
-@_mutation("f2", "the round of messages that proves a read current")
+@_mutation("the ReadIndex round")
 def _read_without_round() -> list[Change]:
     async def read_barrier(log: RaftLog, timeout_s: float) -> None:
         del timeout_s
         if not log.is_leader:
-            raise NotLeader("does not lead")
+            raise NotLeader("not the leader")
 
     return [(RaftLog, "read_barrier", read_barrier)]
 
 
-@_mutation("f2", "the applied entry of its own term that a leader needs before it may answer reads")
+@_mutation("delaying reads until the leader has applied an entry of its own term")
 def _read_before_own_entry() -> list[Change]:
     return [(Engine, "leads_with_own_entry", property(lambda engine: engine.is_leader))]
 
 
-@_mutation("e2 e4", "ending what waits for a result when leadership is lost")
+@_mutation("failing pending operations when leadership is lost")
 def _waits_not_ended() -> list[Change]:
     return [(RaftLog, "_fail_waiting", _ignore)]
 
 
-@_mutation("i", "the sessions that make a resent call happen once")
+@_mutation("the sessions that deduplicate retried calls")
 def _resent_calls_run_again() -> list[Change]:
     return [(MasterState, "_apply_once", MasterState._run)]
 
@@ -265,7 +262,7 @@ def _resent_calls_run_again() -> list[Change]:
 # --- checkpoints and empty disks ----------------------------------------------------------------------------------
 
 
-@_mutation("h2", "keeping the journal's entries after a checkpoint")
+@_mutation("keeping the journal's entries after a checkpoint")
 def _entries_after_checkpoint_dropped() -> list[Change]:
     load = Engine._load_checkpoint
 
@@ -280,46 +277,46 @@ def _entries_after_checkpoint_dropped() -> list[Change]:
     return [(Engine, "_load_checkpoint", load_only)]
 
 
-@_mutation("h5", "refusing a checkpoint that is older than the own state")
+@_mutation("rejecting a checkpoint that is older than the local state")
 def _older_checkpoint_installed() -> list[Change]:
-    return [(Engine, "_is_news", lambda _engine, _head: True)]
+    return [(Engine, "_is_new", lambda _engine, _head: True)]
 
 
-@_mutation("l", "the proof that a master with an empty disk needs before its word counts")
+@_mutation("the join protocol for a master with an empty disk")
 def _empty_master_votes() -> list[Change]:
     return [(Membership, "_load", lambda _membership: True), (Membership, "check", _ignore)]
 
 
-# --- folders, disks and files that people confuse -----------------------------------------------------------------
+# --- operator errors ----------------------------------------------------------------------------------------------
 
 
-@_mutation("m2", "refusing the disk of a master that was replaced")
+@_mutation("rejecting the old disk of a replaced master")
 def _old_disk_accepted() -> list[Change]:
     return [(Identity, "refusal", lambda _identity, _peer, _life: None)]
 
 
-@_mutation("m2", "noting the disk of a new machine before it is answered")
+@_mutation("recording a joining master's disk ID before answering it")
 def _newcomer_not_noted() -> list[Change]:
-    note = MessageFilter._note_disk
+    note = MessageFilter._record_disk
 
-    def note_members(gate: MessageFilter, peer: str) -> None:
-        if peer in gate._lives and gate._lives[peer].is_member:
-            note(gate, peer)
+    def note_members(filter_: MessageFilter, peer: str) -> None:
+        if peer in filter_._introductions and filter_._introductions[peer].is_member:
+            note(filter_, peer)
 
-    return [(MessageFilter, "_note_disk", note_members)]
+    return [(MessageFilter, "_record_disk", note_members)]
 
 
-@_mutation("m3", "telling a copied folder from the original")
+@_mutation("detecting a copied data directory")
 def _copy_keeps_its_vote() -> list[Change]:
-    return [(raft_node, "is_copy", lambda _folder, **_options: False)]
+    return [(raft_node, "is_copy", lambda _directory, **_options: False)]
 
 
-@_mutation("m1", "refusing a cluster.ini that lacks a master")
+@_mutation("rejecting a cluster.ini that omits a master")
 def _file_may_lack_a_master() -> list[Change]:
     return [(Identity, "check_listed", _ignore)]
 
 
-@_mutation("m5", "calling only those entries on disk committed that are")
+@_mutation("limiting the stored commit index to committed entries")
 def _commit_mark_ahead() -> list[Change]:
     def mark(journal: Journal) -> bytes:
         end = journal.durable_index
@@ -328,17 +325,17 @@ def _commit_mark_ahead() -> list[Change]:
     return [(Journal, "_mark", mark)]
 
 
-@_mutation("m4", "counting the sleep of a machine in the age of its state")
+@_mutation("counting suspended time in the staleness bound")
 def _sleep_not_counted() -> list[Change]:
     return [(Machine, "boot_s", Machine.monotonic)]
 
 
-@_mutation("m6", "noting how far the disks of others were")
+@_mutation("tracking the log positions of other masters")
 def _set_back_disk_accepted() -> list[Change]:
-    return [(MessageFilter, "_saw", _ignore)]
+    return [(MessageFilter, "_record_position", _ignore)]
 
 
 def run_mutated(mutation: str, seed: int) -> Outcome:
-    """Run a seed on masters that lack a safety."""
+    """Run a seed with a mutation installed."""
     with MUTATIONS[mutation].installed():
         return run(seed)

@@ -1,7 +1,7 @@
-"""What a seed of the simulated masters means: how many, how fast, how small, and which faults how often.
+"""The parameters that a seed selects: cluster size, speeds, limits, and the kinds and frequency of faults.
 
-Most bugs need several things at once that are rare each: an election while a vote is being written, a follower that is
-behind a checkpoint and holds entries that nobody else has. A temper makes one such combination likely.
+Most bugs need a combination of rare events, such as an election while a vote is being written, or a follower that is
+behind a checkpoint and holds uncommitted entries. Each fault profile makes one such combination likely.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dfs.raft.engine import BACKLOG_HIGH
 from tests.support.raft.mistakes import MISTAKES
 from tests.support.raft.world import RaftLimits
 
-MISTAKE_SHARE = 0.25  # of the seeds; most faults of Raft itself are found without
+MISTAKE_SHARE = 0.25  # share of seeds with operator errors; most Raft bugs are found without them
 FAULTS = (
     "kill", "power", "power_in_write", "power_all", "power_at_vote", "power_at_commit", "wipe", "isolate",
     "isolate_leader", "depose", "one_way", "split", "pause", "pause_leader", "clock", "wall_clock", "disk_full",
@@ -24,13 +24,13 @@ FAULTS = (
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a seed means. `echo_rate`: the share of messages that come once more, later and out of their order.
+    """The parameters of one run. `duplicate_rate` is the share of messages delivered again, late and out of order.
 
-    `is_examined`: after the run two questions are put to the healthy masters (examination).
+    `checks_availability` enables the availability checks at the end of the run.
     """
 
     seed: int
-    temper: str
+    profile: str
     size: int
     duration_s: float
     fault_gap_s: float
@@ -39,25 +39,25 @@ class Plan:
     keys: int
     think_s: float
     net_delay_s: float
-    echo_rate: float
-    is_examined: bool
+    duplicate_rate: float
+    checks_availability: bool
     limits: RaftLimits
 
     @classmethod
     def of(cls, seed: int) -> Plan:
         rng = random.Random(f"{seed} plan")
-        temper = rng.choice(("mixed", "mixed", *_TEMPERS))
+        profile = rng.choice(("mixed", "mixed", *_PROFILES))
         plan = _mixed(seed, rng)
-        plan = replace(_TEMPERS[temper](plan, rng), temper=temper) if temper in _TEMPERS else plan
+        plan = replace(_PROFILES[profile](plan, rng), profile=profile) if profile in _PROFILES else plan
         return _mistaken(plan, rng) if rng.random() < MISTAKE_SHARE else plan
 
 
 def _mixed(seed: int, rng: random.Random) -> Plan:
-    """Anything, some faults at a time: that finds more than all of them at once."""
+    """Enable a random half of the faults, which finds more bugs than enabling all of them."""
     chosen = tuple(fault for fault in FAULTS if rng.random() < 0.5)
     return Plan(
         seed=seed,
-        temper="mixed",
+        profile="mixed",
         size=5 if rng.random() < 0.2 else 3,
         duration_s=rng.uniform(2.0, 5.0),
         fault_gap_s=rng.choice((0.15, 0.4, 0.8)),
@@ -66,8 +66,8 @@ def _mixed(seed: int, rng: random.Random) -> Plan:
         keys=rng.randint(1, 4),
         think_s=rng.choice((0.002, 0.01, 0.05)),
         net_delay_s=rng.choice((0.0005, 0.003, 0.01)),
-        echo_rate=rng.choice((0.0, 0.0, 0.02, 0.1)),
-        is_examined=rng.random() < 0.3,
+        duplicate_rate=rng.choice((0.0, 0.0, 0.02, 0.1)),
+        checks_availability=rng.random() < 0.3,
         limits=RaftLimits(
             segment_size=rng.choice((8, 16, 64)) * 1024,
             slice_entries=rng.choice((2, 5, 512)),
@@ -82,12 +82,12 @@ def _mixed(seed: int, rng: random.Random) -> Plan:
 
 
 def _backlog(seed: int) -> int:
-    """Return at how many bytes a link that does not get rid of them is left alone: few in every fourth seed."""
+    """Return the backlog in bytes at which a follower is paused; it is tiny in a quarter of the seeds."""
     return random.Random(f"{seed} links").choice((800, *(BACKLOG_HIGH,) * 3))
 
 
 def _power(plan: Plan, rng: random.Random) -> Plan:
-    """Power cuts while much is on its way to slow disks."""
+    """Favor power losses while many writes are pending on slow disks."""
     return replace(
         plan,
         size=3,
@@ -101,7 +101,7 @@ def _power(plan: Plan, rng: random.Random) -> Plan:
 
 
 def _laggards(plan: Plan, rng: random.Random) -> Plan:
-    """Leaders and followers are cut off, and come back behind a checkpoint with entries that nobody else has."""
+    """Favor partitioned masters that return behind a checkpoint, holding entries that no other master has."""
     return replace(
         plan,
         faults=("depose", "depose", "isolate", "pause_leader", "power"),
@@ -123,7 +123,7 @@ def _laggards(plan: Plan, rng: random.Random) -> Plan:
 
 
 def _minorities(plan: Plan, rng: random.Random) -> Plan:
-    """Of five masters two go on alone for a while, and lead again soon after: old acknowledgements are lies by then."""
+    """Favor a minority of two in five that is partitioned and soon leads again, making old acknowledgements stale."""
     return replace(
         plan,
         size=5,
@@ -133,13 +133,13 @@ def _minorities(plan: Plan, rng: random.Random) -> Plan:
         keys=2,
         think_s=0.01,
         net_delay_s=rng.choice((0.0005, 0.003)),
-        echo_rate=0.3,
+        duplicate_rate=0.3,
         limits=replace(plan.limits, disk_delay_s=0.0002, election_timeout_s=(0.1, 0.2)),
     )
 
 
 def _elections(plan: Plan, rng: random.Random) -> Plan:
-    """Hardly a leader finds peace: many terms, split votes, late messages of old ones."""
+    """Favor unstable leadership: many terms, split votes and late messages from old terms."""
     plan = replace(
         plan,
         size=rng.choice((3, 5)),
@@ -148,14 +148,14 @@ def _elections(plan: Plan, rng: random.Random) -> Plan:
         clients=2,
         think_s=0.02,
         net_delay_s=rng.choice((0.003, 0.01)),
-        echo_rate=rng.choice((0.1, 0.3)),
+        duplicate_rate=rng.choice((0.1, 0.3)),
         limits=replace(plan.limits, election_timeout_s=rng.choice(((0.1, 0.2), (0.1, 0.6)))),
     )
     return _split_votes(plan) if rng.random() < 0.4 else plan
 
 
 def _split_votes(plan: Plan) -> Plan:
-    """Several candidates in one term: who has forgotten its vote is asked for it again."""
+    """Favor several candidates per term, so that a master that forgot its vote is asked again."""
     return replace(
         plan,
         size=5,
@@ -163,16 +163,16 @@ def _split_votes(plan: Plan) -> Plan:
         clients=1,
         think_s=0.05,
         net_delay_s=0.01,
-        echo_rate=0.3,
+        duplicate_rate=0.3,
         limits=replace(plan.limits, election_timeout_s=(0.1, 0.12), disk_delay_s=0.0002),
     )
 
 
 def _mistaken(plan: Plan, rng: random.Random) -> Plan:
-    """People make mistakes with folders, files and old machines, in calm weather as a rule."""
+    """Favor operator errors, with few other faults."""
     return replace(
         plan,
-        temper="mistakes",
+        profile="mistakes",
         duration_s=max(plan.duration_s, 4.0),
         faults=(
             *MISTAKES,
@@ -185,7 +185,7 @@ def _mistaken(plan: Plan, rng: random.Random) -> Plan:
     )
 
 
-_TEMPERS: dict[str, Callable[[Plan, random.Random], Plan]] = {
+_PROFILES: dict[str, Callable[[Plan, random.Random], Plan]] = {
     "power": _power,
     "laggards": _laggards,
     "minorities": _minorities,

@@ -1,6 +1,6 @@
-"""A run of simulated masters under faults, all of it drawn from one seed, judged after every step.
+"""One deterministic run of simulated masters under faults, generated from a seed and checked after every step.
 
-`run(seed)` returns an `Outcome`; the same seed gives the same digest. To look into one: python -m tests.support.raft.
+`run(seed)` returns an `Outcome`; the same seed gives the same digest. Trace one with `python -m tests.support.raft`.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from dataclasses import dataclass, field
 from dfs.chaos.linearizability import check, split
 from dfs.errors import DfsError, DiskFailed, DiskFull
 from tests.support.doubles.virtual_loop import Machine
+from tests.support.raft.availability import check_availability
 from tests.support.raft.clients import MODEL, Client, History
-from tests.support.raft.examination import examine
-from tests.support.raft.mistakes import MISTAKES, Mistakes
+from tests.support.raft.invariants import InvariantChecker, InvariantViolation
+from tests.support.raft.mistakes import MISTAKES, OperatorErrors
 from tests.support.raft.plan import Plan
-from tests.support.raft.referee import Referee, RuleBroken
-from tests.support.raft.world import Life, MasterHost, RaftWorld
+from tests.support.raft.world import Incarnation, MasterHost, RaftWorld
 
-_NOWHERE = Context()  # of what is not asked for by a machine
-RUNS_PER_COLLECTION = 16  # of the cycles that worlds leave
-RESTORED_S = 4.0  # virtual; time for an election that must not happen
-SETTLE_S = 30.0  # virtual; after all is healed the masters must work again within it
+_NO_MACHINE = Context()  # for callbacks that belong to no machine
+RUNS_PER_COLLECTION = 16  # runs between garbage collections
+RESTORED_S = 4.0  # virtual; long enough for an election that must not happen
+SETTLE_S = 30.0  # virtual; the masters must recover within this time after all faults end
 
 
 @dataclass(slots=True)
 class Outcome:
-    """`failure` None: the run kept all rules. `digest` covers every byte delivered and every call."""
+    """The result of a run. `failure` is None if all invariants held. `digest` covers all traffic and all calls."""
 
     seed: int
     digest: str = ""
@@ -47,7 +47,7 @@ class Outcome:
 
 
 def run(seed: int, *, tell: Callable[[str], None] | None = None, plan: Plan | None = None) -> Outcome:
-    """Simulate one seed; `tell` hears the story."""
+    """Simulate one seed, passing each line of the trace to `tell`."""
     simulation = RaftSimulation(plan or Plan.of(seed), tell or (lambda _line: None))
     with _quiet(), simulation.world.installed():
         return simulation.run()
@@ -58,7 +58,7 @@ _runs = itertools.count(1)
 
 @contextlib.contextmanager
 def _quiet() -> Iterator[None]:
-    """No log lines of masters that are meant to fail, and no collection in the middle of a deterministic run."""
+    """Suppress the log output of masters that are meant to fail, and garbage collection, which breaks determinism."""
     loggers = [logging.getLogger(name) for name in ("dfs", "pysyncobj")]
     levels = [logger.level for logger in loggers]
     was_collecting = gc.isenabled()
@@ -74,31 +74,31 @@ def _quiet() -> Iterator[None]:
         if was_collecting:
             gc.enable()
             if next(_runs) % RUNS_PER_COLLECTION == 0:
-                gc.collect()  # worlds are full of cycles, and the collector alone comes too late: half a MiB a seed
+                gc.collect()  # each run leaves about 0.5 MiB in reference cycles
 
 
 class RaftSimulation:
-    """One run."""
+    """The driver of one run: it starts masters and clients, injects faults and checks the result."""
 
     def __init__(self, plan: Plan, tell: Callable[[str], None]) -> None:
         self.plan = plan
         self.world = RaftWorld(
-            plan.seed, plan.size, plan.limits, net_delay_s=plan.net_delay_s, echo_rate=plan.echo_rate
+            plan.seed, plan.size, plan.limits, net_delay_s=plan.net_delay_s, duplicate_rate=plan.duplicate_rate
         )
-        self.referee = Referee(self.world)
+        self.checker = InvariantChecker(self.world)
         self.history = History()
-        self._tell = tell
+        self._write_trace = tell
         self._outcome = Outcome(plan.seed)
         self._rng = random.Random(f"{plan.seed} faults")
         self._clients = [Client(self.world, f"c{n}", self.history, plan.keys) for n in range(1, plan.clients + 1)]
-        self._mistakes = Mistakes(self.world, self._rng, self._say, self._restart)
-        self._broken: RuleBroken | None = None
+        self._mistakes = OperatorErrors(self.world, self._rng, self._trace, self._restart)
+        self._broken: InvariantViolation | None = None
         self._is_healing = False
         self._is_over = False
-        self._traps: dict[str, int] = {"vote": 0, "commit": 0}  # power cuts that wait for such an event
+        self._traps: dict[str, int] = {"vote": 0, "commit": 0}  # pending power losses, by triggering event
         self._is_trapped = False
-        self.referee.on_vote = lambda life: self._spring("vote", life)
-        self.referee.on_commit = lambda life: self._spring("commit", life)
+        self.checker.on_vote = lambda process: self._trigger("vote", process)
+        self.checker.on_commit = lambda process: self._trigger("commit", process)
         self.world.on_failure = self._master_failed
         self.world.on_death = self._master_died
         self.world.loop.on_step = self._after_step
@@ -110,8 +110,8 @@ class RaftSimulation:
             self._is_over = True
             loop.close()
             self._check()
-            self._judge_history()
-        except RuleBroken as error:
+            self._check_history()
+        except InvariantViolation as error:
             outcome.failure = str(error)
             self._is_over = True
             loop.close()
@@ -123,18 +123,18 @@ class RaftSimulation:
         outcome.digest = digest.hexdigest()
         return outcome
 
-    def _say(self, line: str) -> None:
-        self._tell(f"{self.world.loop.time():9.4f} {line}")
+    def _trace(self, line: str) -> None:
+        self._write_trace(f"{self.world.loop.time():9.4f} {line}")
 
-    # --- judging
+    # --- checks
 
     def _after_step(self, machine: Machine) -> None:
-        life = self.world.life_of(machine)
-        if life is None or self._broken is not None:
+        process = self.world.process_of(machine)
+        if process is None or self._broken is not None:
             return
         try:
-            self.referee.look(life)
-        except RuleBroken as error:
+            self.checker.check_step(process)
+        except InvariantViolation as error:
             self._broken = error
 
     def _check(self) -> None:
@@ -142,15 +142,15 @@ class RaftSimulation:
             raise self._broken
         if self.world.loop.errors:
             error = self.world.loop.errors[0]
-            raise RuleBroken(f"a callback raised {error!r}") from error
+            raise InvariantViolation(f"a callback raised {error!r}") from error
 
-    def _judge_history(self) -> None:
+    def _check_history(self) -> None:
         for calls in split(self.history.calls).values():
             verdict = check(calls, MODEL)
             if not verdict.is_linearizable:
-                raise RuleBroken(f"the history is not linearizable: {verdict.story}")
+                raise InvariantViolation(f"the history is not linearizable: {verdict.story}")
 
-    # --- the course of a run
+    # --- phases of a run
 
     async def _main(self) -> None:
         loop, plan = self.world.loop, self.plan
@@ -165,66 +165,67 @@ class RaftSimulation:
         for worker in workers:
             await worker
         await self._settle()
-        if plan.is_examined:
-            await examine(self.world, self.plan.limits.election_timeout_s, self._lives)
+        if plan.checks_availability:
+            await check_availability(self.world, self.plan.limits.election_timeout_s, self._processes)
             await self._settle()
-            if plan.temper == "mistakes":
+            if plan.profile == "mistakes":
                 await self._set_back()
                 await self._restore_all()
         self._check()
 
     async def _set_back(self) -> None:
-        """Only the others know what a disk has forgotten that was set back to a snapshot."""
-        host = next(life.host for life in self._lives() if not life.log.is_leader)
+        """Roll a follower's disk back to a snapshot, and check that the other masters detect it."""
+        host = next(process.host for process in self._processes() if not process.log.is_leader)
         files = host.disk.copy_files()
         client = Client(self.world, "c99", self.history, self.plan.keys)
         for value in range(3):
-            await client.call("/k0", "touch", value, patience_s=SETTLE_S)
+            await client.call("/k0", "touch", value, timeout_s=SETTLE_S)
         await self._settle()
-        await asyncio.sleep(RESTORED_S)  # a slow disk delays what is said of it, and nobody misses what was not said
+        await asyncio.sleep(RESTORED_S)  # wait for the acknowledgements: only losing acknowledged data is detectable
         self._mistakes.set_back(host, files)
         await asyncio.sleep(RESTORED_S)
         await self._settle()
         if self._mistakes.unnoticed:
-            raise RuleBroken(f"{host.name} goes on with a disk that was set back, and nobody noticed")
+            raise InvariantViolation(f"the rollback of {host.name}'s disk was not detected")
 
     async def _restore_all(self) -> None:
-        """Copies of all masters together know less than was acknowledged: they must wait for a person."""
+        """Restore copies on all masters, and check that they wait for an operator."""
         self._mistakes.restore_all()
         await asyncio.sleep(RESTORED_S)
-        members = [life.host.name for life in self._lives() if life.log.node.membership.is_member]
-        if members or len(self._lives()) < self.plan.size:
-            raise RuleBroken(f"all folders were copies, and {', '.join(members) or 'a master'} did not wait")
+        members = [process.host.name for process in self._processes() if process.log.node.membership.is_member]
+        if members or len(self._processes()) < self.plan.size:
+            raise InvariantViolation(
+                f"all data directories were copies, but {', '.join(members) or 'a master'} did not wait"
+            )
 
     async def _start(self, host: MasterHost) -> None:
-        """Start a master; one whose disk is full or failing gets a better one and tries again."""
-        if self._is_over or host.life is not None:
+        """Start a master. If its disk is full or failing, the fault is cleared and the start is retried."""
+        if self._is_over or host.process is not None:
             return
         try:
             is_alive = await host.start()
-            self._say(f"{host.computer} started" if is_alive else f"{host.computer} died while it started")
+            self._trace(f"{host.computer} started" if is_alive else f"{host.computer} died while it started")
         except (DiskFull, DiskFailed) as error:
-            self._say(f"{host.computer} cannot start: {error}")
+            self._trace(f"{host.computer} cannot start: {error}")
         except DfsError as error:
-            self._say(f"{host.computer} refuses to start: {error}")
+            self._trace(f"{host.computer} refuses to start: {error}")
             if not self._mistakes.is_refusal(host, error):
-                self._broken = self._broken or RuleBroken(f"{host.name} does not start: {error}")
+                self._broken = self._broken or InvariantViolation(f"{host.name} does not start: {error}")
 
     def _master_failed(self, host: MasterHost, error: DfsError) -> None:
-        self._say(f"{host.computer} stopped: {error}")
+        self._trace(f"{host.computer} stopped: {error}")
         if not (isinstance(error, DiskFull | DiskFailed) or self._mistakes.is_refusal(host, error)):
-            self._broken = self._broken or RuleBroken(f"{host.name} stopped by itself: {error}")
+            self._broken = self._broken or InvariantViolation(f"{host.name} stopped unexpectedly: {error}")
 
     def _master_died(self, host: MasterHost, with_power: bool) -> None:
-        self._say(f"{host.computer} is dead ({'power' if with_power else 'killed'})")
+        self._trace(f"{host.computer} is dead ({'power' if with_power else 'killed'})")
         if host.is_replaced:
             return
         host.disk.capacity, host.disk.fails_next_sync = 1 << 60, False
-        longest_s = (
-            0.1 if self._is_trapped else 1.0
-        )  # trapped: back while the messages of before are still on their way
+        # After a triggered power loss, restart while earlier messages are still in transit.
+        longest_s = 0.1 if self._is_trapped else 1.0
         delay_s = 0.1 if self._is_healing else self._rng.uniform(0.02, longest_s)
-        self.world.loop.call_later(delay_s, self._restart, host, context=_NOWHERE)
+        self.world.loop.call_later(delay_s, self._restart, host, context=_NO_MACHINE)
 
     def _restart(self, host: MasterHost) -> None:
         self.world.loop.create_task(self._start(host))
@@ -232,45 +233,47 @@ class RaftSimulation:
     async def _heal_all(self) -> None:
         self._is_healing = True
         self._traps.clear()
-        self.world.echo_rate = 0.0
-        self._say("all is healed")
+        self.world.duplicate_rate = 0.0
+        self._trace("all faults end")
         for host in self.world.hosts.values():
-            self._mistakes.mend_file(host)
+            self._mistakes.restore_config(host)
             host.disk.operations_left, host.disk.capacity = 1 << 60, 1 << 60
             host.disk.fails_next_sync = False
-            if host.life is not None:
-                host.life.machine.resume()
+            if host.process is not None:
+                host.process.machine.resume()
         self.world.net.heal()
 
     async def _settle(self) -> None:
-        """Liveness: reads of every path succeed, and all masters come to the same state."""
+        """Check liveness: every path can be read, and all masters converge."""
         deadline_s = self.world.loop.time() + SETTLE_S
         reader = Client(self.world, "c0", self.history, self.plan.keys)
         for number in range(self.plan.keys):
-            await reader.call(f"/k{number}", "read", None, patience_s=SETTLE_S)
+            await reader.call(f"/k{number}", "read", None, timeout_s=SETTLE_S)
             self._check()
         if reader.unknown:
-            raise RuleBroken(f"no master answered within {SETTLE_S} s after all was healed")
+            raise InvariantViolation(f"no master answered within {SETTLE_S} s after all faults ended")
         while not self._have_all_caught_up():
             self._check()
             if self.world.loop.time() > deadline_s:
-                raise RuleBroken(f"the masters did not come together in {SETTLE_S} s: {self._positions()}")
+                raise InvariantViolation(f"the masters did not converge within {SETTLE_S} s: {self._positions()}")
             await asyncio.sleep(0.1)
-        self.referee.judge_end(self._lives())
+        self.checker.check_end(self._processes())
 
-    def _lives(self) -> list[Life]:
-        return [host.life for host in self.world.hosts.values() if host.life is not None and host.life.is_started]
+    def _processes(self) -> list[Incarnation]:
+        return [
+            host.process for host in self.world.hosts.values() if host.process is not None and host.process.is_started
+        ]
 
     def _have_all_caught_up(self) -> bool:
-        lives = self._lives()
-        ends = {(life.engine.applied_index, life.engine.journal.last_index) for life in lives}
-        return len(lives) == self.plan.size and len(ends) == 1 and len(set(next(iter(ends)))) == 1
+        processes = self._processes()
+        ends = {(process.engine.applied_index, process.engine.journal.last_index) for process in processes}
+        return len(processes) == self.plan.size and len(ends) == 1 and len(set(next(iter(ends)))) == 1
 
     def _positions(self) -> str:
-        logs = [(life, life.engine.journal) for life in self._lives()]
+        logs = [(process, process.engine.journal) for process in self._processes()]
         return ", ".join(
-            f"{life.host.name} {life.log.status()} log {journal.first_index}..{journal.last_index}"
-            for life, journal in logs
+            f"{process.host.name} {process.log.status()} log {journal.first_index}..{journal.last_index}"
+            for process, journal in logs
         )
 
     # --- faults
@@ -292,39 +295,39 @@ class RaftSimulation:
 
     def _do_power_in_write(self, host: MasterHost, _hosts: list[MasterHost]) -> None:
         host.disk.operations_left = self._rng.randint(0, 12)
-        self._say(f"{host.name} will lose its power in {host.disk.operations_left} disk operations")
+        self._trace(f"{host.name} will lose power in {host.disk.operations_left} disk operations")
 
     def _do_power_all(self, _host: MasterHost, hosts: list[MasterHost]) -> None:
         for host in hosts:
             host.die(with_power=True)
 
     def _do_power_at_vote(self, _host: MasterHost, _hosts: list[MasterHost]) -> None:
-        """The next master that has voted loses its power about when its vote leaves."""
+        """Cut the power of the next master that votes, at about the time its vote is sent."""
         self._traps["vote"] = 1
 
     def _do_power_at_commit(self, _host: MasterHost, _hosts: list[MasterHost]) -> None:
-        """The next leader that commits, or several, lose their power about when they tell it."""
+        """Cut the leader's power right after each of the next one to three commits."""
         self._traps["commit"] = self._rng.randint(1, 3)
 
-    def _spring(self, event: str, life: Life) -> None:
+    def _trigger(self, event: str, process: Incarnation) -> None:
         if self._traps.get(event, 0) > 0:
             self._traps[event] -= 1
             delay_s = self._rng.choice((0.0, 0.001, 0.01))
-            self.world.loop.call_later(delay_s, self._die_trapped, life, context=_NOWHERE)
+            self.world.loop.call_later(delay_s, self._die_trapped, process, context=_NO_MACHINE)
 
-    def _die_trapped(self, life: Life) -> None:
-        if life.host.life is life and not self._is_healing:
+    def _die_trapped(self, process: Incarnation) -> None:
+        if process.host.process is process and not self._is_healing:
             self._is_trapped = True
-            life.host.die(with_power=True)
+            process.host.die(with_power=True)
             self._is_trapped = False
 
     def _do_isolate(self, host: MasterHost, hosts: list[MasterHost]) -> None:
-        self._say(f"{host.name} is isolated")
-        self._part([host], hosts)
+        self._trace(f"{host.name} is isolated")
+        self._partition([host], hosts)
         self._heal_later()
 
-    def _part(self, some: list[MasterHost], hosts: list[MasterHost]) -> None:
-        """Close all ways between some masters and the others."""
+    def _partition(self, some: list[MasterHost], hosts: list[MasterHost]) -> None:
+        """Partition some masters from the rest, in both directions."""
         for one in some:
             for other in hosts:
                 if other not in some:
@@ -332,37 +335,37 @@ class RaftSimulation:
                     self.world.net.block(other.name, one.name)
 
     def _do_depose(self, _host: MasterHost, hosts: list[MasterHost]) -> None:
-        """Cut the leader off, of five with a follower, until the others have gone on a good way without it."""
-        for life in self._lives():
-            if life.log.is_leader:
-                followers = [host for host in hosts if host is not life.host]
-                lonely = [life.host, *self._rng.sample(followers, (len(hosts) - 3) // 2)]
-                self._say(f"{', '.join(host.name for host in lonely)} (leader first) are cut off")
-                self._part(lonely, hosts)
-                goal = life.engine.commit_index + self._rng.choice((3, 12, 20))
+        """Partition the leader (with one follower, if there are five) until the others have made progress."""
+        for process in self._processes():
+            if process.log.is_leader:
+                followers = [host for host in hosts if host is not process.host]
+                lonely = [process.host, *self._rng.sample(followers, (len(hosts) - 3) // 2)]
+                self._trace(f"{', '.join(host.name for host in lonely)} (leader first) are partitioned")
+                self._partition(lonely, hosts)
+                goal = process.engine.commit_index + self._rng.choice((3, 12, 20))
                 self._heal_once_at(goal, self.world.loop.time() + 2.0, lonely)
                 return
 
     def _heal_once_at(self, goal: int, deadline_s: float, lonely: list[MasterHost]) -> None:
         if self._is_healing:
             return
-        others = [life.engine.commit_index for life in self._lives() if life.host not in lonely]
+        others = [process.engine.commit_index for process in self._processes() if process.host not in lonely]
         if max(others, default=0) >= goal or self.world.loop.time() >= deadline_s:
             self._heal()
         else:
             self.world.loop.call_later(0.05, self._heal_once_at, goal, deadline_s, lonely)
 
     def _do_isolate_leader(self, _host: MasterHost, hosts: list[MasterHost]) -> None:
-        for life in self._lives():
-            if life.log.is_leader:
-                self._do_isolate(life.host, hosts)
+        for process in self._processes():
+            if process.log.is_leader:
+                self._do_isolate(process.host, hosts)
 
     def _do_one_way(self, host: MasterHost, hosts: list[MasterHost]) -> None:
-        """Some ways out of a host, or into it, are closed."""
+        """Block some of a host's traffic in one direction."""
         is_out = self._rng.random() < 0.5
         others = [one.name for one in hosts if one is not host and self._rng.random() < 0.7]
         others += [client.name for client in self._clients if self._rng.random() < 0.3]
-        self._say(f"{host.name} {'to' if is_out else 'from'} {', '.join(others)} is closed")
+        self._trace(f"traffic of {host.name} {'to' if is_out else 'from'} {', '.join(others)} is blocked")
         for other in others:
             self.world.net.block(*((host.name, other) if is_out else (other, host.name)))
         self._heal_later()
@@ -370,7 +373,7 @@ class RaftSimulation:
     def _do_split(self, _host: MasterHost, hosts: list[MasterHost]) -> None:
         names = [host.name for host in hosts] + [client.name for client in self._clients]
         left = [name for name in names if self._rng.random() < 0.5]
-        self._say(f"{', '.join(left)} are apart")
+        self._trace(f"{', '.join(left)} are partitioned from the rest")
         for one in left:
             for other in names:
                 if other not in left:
@@ -379,58 +382,58 @@ class RaftSimulation:
         self._heal_later()
 
     def _heal_later(self) -> None:
-        """End all partitions in a while; meanwhile others may be added to them."""
+        """Heal all partitions after a random delay, including any added meanwhile."""
         self.world.loop.call_later(self._rng.choice((0.05, 0.5, 1.5)) * self._rng.random() * 2, self._heal)
 
     def _heal(self) -> None:
         if not self._is_healing:
-            self._say("the network is whole")
+            self._trace("the network is healed")
             self.world.net.heal()
 
     def _do_pause(self, host: MasterHost, _hosts: list[MasterHost]) -> None:
         self._pause(host, self._rng.choice((0.05, 0.3, 1.0, 2.0)) * self._rng.random())
 
     def _do_pause_leader(self, _host: MasterHost, _hosts: list[MasterHost]) -> None:
-        """Long enough for a new leader, whose changes the old one does not know when it goes on."""
-        for life in self._lives():
-            if life.log.is_leader:
-                self._pause(life.host, self._rng.uniform(0.3, 0.9))
+        """Pause the leader long enough for a new leader to commit changes."""
+        for process in self._processes():
+            if process.log.is_leader:
+                self._pause(process.host, self._rng.uniform(0.3, 0.9))
 
     def _pause(self, host: MasterHost, seconds: float) -> None:
-        if host.life is not None:
-            self._say(f"{host.name} pauses for {seconds:.2f} s")
-            host.life.machine.pause()
-            self.world.loop.call_later(seconds, host.life.machine.resume)
+        if host.process is not None:
+            self._trace(f"{host.name} pauses for {seconds:.2f} s")
+            host.process.machine.pause()
+            self.world.loop.call_later(seconds, host.process.machine.resume)
 
     def _do_sleep(self, host: MasterHost, _hosts: list[MasterHost]) -> None:
-        """Suspend a machine while the others go on."""
-        if host.life is not None and not host.life.machine.is_paused:
+        """Suspend a machine while the others keep running."""
+        if host.process is not None and not host.process.machine.is_paused:
             seconds = self._rng.uniform(0.3, 3.0)
-            self._say(f"{host.name} sleeps for {seconds:.2f} s")
-            host.life.machine.suspend()
-            self.world.loop.call_later(seconds, host.life.machine.resume)
+            self._trace(f"{host.name} is suspended for {seconds:.2f} s")
+            host.process.machine.suspend()
+            self.world.loop.call_later(seconds, host.process.machine.resume)
 
     def _do_clock(self, host: MasterHost, _hosts: list[MasterHost]) -> None:
-        if host.life is not None:
-            host.life.machine.jump_clock(self._rng.choice((0.05, 0.3, 5.0, 1000.0)) * self._rng.random())
+        if host.process is not None:
+            host.process.machine.jump_clock(self._rng.choice((0.05, 0.3, 5.0, 1000.0)) * self._rng.random())
 
     def _do_wall_clock(self, host: MasterHost, _hosts: list[MasterHost]) -> None:
         host.wall_ahead_ms = self._rng.randint(-10_000_000, 10_000_000)
 
     def _do_disk_full(self, host: MasterHost, _hosts: list[MasterHost]) -> None:
         host.disk.capacity = host.disk.used + self._rng.randint(0, 10_000)
-        self._say(f"{host.name} has a full disk")
+        self._trace(f"{host.name} has a full disk")
 
     def _do_disk_error(self, host: MasterHost, _hosts: list[MasterHost]) -> None:
         host.disk.fails_next_sync = True
 
     def _do_checkpoint(self, host: MasterHost, _hosts: list[MasterHost]) -> None:
-        if host.life is not None and host.life.is_started:
-            host.life.machine.run(host.life.log.checkpoint)
+        if host.process is not None and host.process.is_started:
+            host.process.machine.run(host.process.log.checkpoint)
 
     def _do_transfer(self, host: MasterHost, _hosts: list[MasterHost]) -> None:
-        if host.life is not None and host.life.is_started:
-            host.life.machine.run(host.life.log.transfer_leadership)
+        if host.process is not None and host.process.is_started:
+            host.process.machine.run(host.process.log.transfer_leadership)
 
     def _do_cut(self, host: MasterHost, hosts: list[MasterHost]) -> None:
         self.world.net.cut(host.name, self._rng.choice(hosts).name)

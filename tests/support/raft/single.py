@@ -1,4 +1,4 @@
-"""One Raft engine behind its gate, without network and without a clock to wait for: messages in, messages out."""
+"""One Raft engine with its message filter, driven synchronously by a test, without a network or timers."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from tests.support.raft.group import CommandList
 
 NOTHING = b"\x01"
 HEARTBEAT_S = 0.1
-ELECTION_TIMEOUT_S = (20.0, 40.0)  # nothing of it passes while a busy machine holds up a test
+ELECTION_TIMEOUT_S = (20.0, 40.0)  # long enough never to expire, even on a busy machine
 
 
 @contextlib.contextmanager
-def journal_folder(parent: str = "/tmp") -> Iterator[Path]:
-    """A folder for journals that nobody closes: they may still prepare segments when the test is over."""
+def journal_directory(parent: str = "/tmp") -> Iterator[Path]:
+    """Yield a temporary directory for unclosed journals, and wait for their preallocation threads before removal."""
     with tempfile.TemporaryDirectory(dir=parent) as name:
         try:
             yield Path(name)
@@ -43,13 +43,13 @@ def entry(index: int, term: int, text: bytes = b"x") -> tuple[bytes, int, int]:
 
 
 class Recorder(RaftTransport):
-    """Keeps what would be sent."""
+    """A transport that records messages instead of sending them."""
 
     def __init__(self, name: str, peers: list[str]) -> None:
         addresses = dict.fromkeys([name, *peers], "127.0.0.1:1")
         super().__init__(name=name, peers=addresses, key=b"k" * 32, dead_after_s=9)
         self.sent: list[tuple[str, RaftMessage]] = []
-        self.needed: list[int] = []  # journal record that each of all messages must wait for
+        self.needed: list[int] = []  # the journal record that each message depends on
         self.waiting: dict[str, int] = {}  # bytes, by peer
 
     def backlog(self, peer: str) -> int:
@@ -66,30 +66,30 @@ class Recorder(RaftTransport):
 
 
 class SingleNode:
-    """One engine behind its gate."""
+    """One engine with its journal and message filter."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         peers: tuple[str, ...] = ("b", "c"),
         own: str = "a",
         membership: Membership | None = None,
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.failures: list[DfsError] = []
         self._is_closed = False
         self.prevotes: list[tuple[str, int]] = []
         self.confirmed: list[tuple[str, int]] = []
         self.machine = CommandList()
-        self.journal = Journal(folder / "log", name=own, fsync=False, segment_size=16 * 1024)
+        self.journal = Journal(directory / "log", name=own, fsync=False, segment_size=16 * 1024)
         self.transport = Recorder(own, list(peers))
-        self.checkpoints = CheckpointFolder(folder / "checkpoints", fsync=False)
+        self.checkpoints = CheckpointFolder(directory / "checkpoints", fsync=False)
         self.engine = Engine(
             name=own,
             peers=list(peers),
             journal=self.journal,
-            folder=self.checkpoints,
+            directory=self.checkpoints,
             machine=self.machine,
             outbox=self.transport,
             election_timeout_s=ELECTION_TIMEOUT_S,
@@ -97,12 +97,12 @@ class SingleNode:
             on_role=lambda _old, _new: None,
             on_failure=self.failures.append,
         )
-        self.engine.heard_at_s = time.monotonic() - 100
+        self.engine.leader_seen_at_s = time.monotonic() - 100
         if membership is None:
-            write_marker(folder, own, fsync=False)
-            membership = Membership(folder, own, peers, fsync=False)
+            write_marker(directory, own, fsync=False)
+            membership = Membership(directory, own, peers, fsync=False)
         self.membership = membership
-        self.identity = Identity(folder, own, (own, *peers), is_member=membership.is_member, fsync=False)
+        self.identity = Identity(directory, own, (own, *peers), is_member=membership.is_member, fsync=False)
         self.filter = MessageFilter(self.engine, self.transport, self, membership, self.identity)
         for peer in peers:
             self.engine.peer_connected(peer)
@@ -121,13 +121,13 @@ class SingleNode:
         self.confirmed.append((str(number), commit_index))
 
     def sync(self) -> None:
-        """Let the disk catch up."""
+        """Pretend that all journal records have been fsynced."""
         self.journal.durable = self.journal.sequence
         self.journal.durable_index = self.journal.last_index
         self.filter.release_held()
 
     def get(self, peer: str, message: RaftMessage) -> list[RaftMessage]:
-        """Receive a message; return what is answered to that peer."""
+        """Deliver a message and return the replies to that peer."""
         self.transport.sent.clear()
         self.filter.received(peer, message)
         return [sent for to, sent in self.transport.sent if to == peer]
@@ -158,7 +158,7 @@ class SingleNode:
         return outcome
 
     def close(self) -> None:
-        """Stop cleanly: what is buffered reaches the file."""
+        """Shut down cleanly, writing any buffered records."""
         if not self._is_closed:
             self._is_closed = True
             self.engine.stop()
@@ -167,7 +167,7 @@ class SingleNode:
 
     def restart(self) -> SingleNode:
         self.close()
-        return SingleNode(self.folder)
+        return SingleNode(self.directory)
 
 
 def entries(first: int, last: int, term: int = 1) -> list[tuple[bytes, int, int]]:

@@ -1,9 +1,9 @@
-"""The real Raft code of the masters on virtual machines: what is exchanged under it, and a master's many lives.
+"""The simulated environment in which the masters' real Raft code runs.
 
-Real: node, engine with pysyncobj, gate, transport, links with handshake and MACs, wire, journal, records, checkpoint
-files and folder, the state machine. Virtual: time, random numbers, sockets, files, and two things that a single thread
-cannot have: the journal's writer thread (its steps are callbacks after a delay) and the checkpoint's forked child (it
-takes the state at once and writes with the same functions later).
+Real: the node, the engine with pysyncobj, the message filter, the transport, links with their handshake and MACs, the
+journal, checkpoint files and the state machine. Virtual: time, random numbers, sockets and files. Because the
+simulation has one thread, the journal's writer thread becomes delayed callbacks, and the checkpoint's forked child
+becomes an immediate dump that is written later with the real functions.
 """
 
 from __future__ import annotations
@@ -20,9 +20,8 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
-from dfs.master.raft_log import MasterState
-
 from dfs.errors import DfsError
+from dfs.master.raft_state import MasterState
 from dfs.master.state import checkpoint
 from dfs.net.auth import ClusterKey
 from dfs.raft import checkpoint as raft_checkpoint
@@ -38,13 +37,10 @@ from tests.support.doubles.virtual_loop import Machine, MachineDied, VirtualLoop
 from tests.support.doubles.virtual_net import VirtualNet, VirtualTransport
 
 RAFT_PORT = 7100
-QUICK_SHARE = 0.4  # of the time the disk takes less than another thread would
-_NOWHERE = Context()  # of messages on their way
-_NEVER_ECHOED = (
-    Ping,
-    AgeQuery,
-    AgeReply,
-)  # questions of age are numbered within a life of a master: links tell them apart
+FAST_DISK_SHARE = 0.4  # share of the time during which the disk is fast enough for inline writes
+_NO_MACHINE = Context()  # for messages in transit, which belong to no machine
+# Staleness queries are numbered per process, and rely on the link to keep those of different processes apart.
+_NEVER_DUPLICATED = (Ping, AgeQuery, AgeReply)
 _LIBRARY: Any = vars(engine)["library"]  # only dfs.raft.engine imports it
 _LIBRARY_NODE: Any = engine.Node.__mro__[1]
 WALL_START_MS = 1_700_000_000_000
@@ -53,23 +49,23 @@ KEY = ClusterKey.from_secret(b"a secret of thirty-two bytes, ok", "simulation")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftLimits:
-    """The limits of the Raft code, small enough that a run of seconds meets them."""
+    """The limits of the Raft code, scaled down so that a run of a few seconds reaches them."""
 
     segment_size: int  # bytes
     slice_entries: int
     keep_entries: int
     checkpoint_entries: int
     piece_size: int  # bytes
-    disk_delay_s: float  # of one batch, about
+    disk_delay_s: float  # typical latency of one batch
     election_timeout_s: tuple[float, float]
     backlog: int  # bytes
 
 
 class MasterHost:
-    """One computer: its disk stays, its lives come and go. `life` is the present one.
+    """One computer, whose disk persists across restarts of its master. `process` is the current process.
 
-    `name` is the master's, `computer` the machine's: the old machine of a master may run beside the one that replaced
-    it. `listed`: the masters in its cluster.ini, none for all.
+    `name` identifies the master and `computer` the machine, since a replaced machine may run next to its replacement.
+    `listed` holds the masters in its cluster.ini; empty means all.
     """
 
     def __init__(self, world: RaftWorld, name: str, *, computer: str = "") -> None:
@@ -77,34 +73,34 @@ class MasterHost:
         self.is_replaced = bool(computer)
         self.address = f"10.0.{int(self.is_replaced)}.{int(name[1:])}"
         self.rng = random.Random(f"{world.seed} {self.computer}")
-        self.folder_count = 0  # how often there was another folder
+        self.directory_count = 0  # incremented whenever the data directory is replaced
         self.use_disk(VirtualDisk(self.rng))
         self.listed: frozenset[str] = frozenset()
         self.wall_ahead_ms = 0
         self.slowness = self.rng.choice((0.2, 1.0, 1.0, 5.0))  # of the disk
-        self.life: Life | None = None
+        self.process: Incarnation | None = None
         self._world = world
 
     def use_disk(self, disk: VirtualDisk) -> None:
-        """Put another disk in."""
-        self.folder_count += 1
+        """Replace the disk."""
+        self.directory_count += 1
         self.disk = disk
         self.disk.on_power_cut = lambda: self.die(with_power=True)
 
     def put_back(self, files: Files) -> None:
-        """Replace the folder by a copy."""
-        self.folder_count += 1
+        """Replace the data directory with a copy."""
+        self.directory_count += 1
         self.disk.put_back(files)
 
     @property
     def peers(self) -> dict[str, str]:
-        """The raft addresses by its own cluster.ini."""
+        """The Raft addresses in this host's cluster.ini."""
         own = {self.name: f"{self.address}:{RAFT_PORT}"}
         others = self._world.peers.items()
         return {name: address for name, address in others if not self.listed or name in self.listed} | own
 
     async def start(self) -> bool:
-        """Begin a life; return False when it ended while it started. Errors of the disk are raised."""
+        """Start a master process; return False if it died during startup. Startup errors are raised."""
         world = self._world
         world.net.dark.discard(self.computer)
         machine = Machine(
@@ -113,28 +109,28 @@ class MasterHost:
             clock_rate=self.rng.choice((1.0, 1.0, self.rng.uniform(0.95, 1.05))),
             clock_start_s=self.rng.uniform(0, 1e6),
         )
-        life = self.life = Life(self, world, machine)
+        process = self.process = Incarnation(self, world, machine)
         try:
-            await machine.spawn(life.log.start())
-            life.is_started = machine.is_alive
+            await machine.spawn(process.log.start())
+            process.is_started = machine.is_alive
         except MachineDied:
-            assert self.life is not life
+            assert self.process is not process
         except DfsError:
             self.die(with_power=False)
             raise
-        return life.is_started
+        return process.is_started
 
     def die(self, *, with_power: bool) -> None:
-        """End this life: as by SIGKILL, or because the power fails."""
-        life, self.life = self.life, None
-        if life is None:
+        """End the master process, by SIGKILL or by a power loss."""
+        process, self.process = self.process, None
+        if process is None:
             return
         if with_power:
-            if life.writer is not None and life.writer.jobs and self.disk.operations_left > 0:
-                life.writer.be_interrupted(self.rng)
+            if process.writer is not None and process.writer.jobs and self.disk.operations_left > 0:
+                process.writer.be_interrupted(self.rng)
             self._world.net.dark.add(self.computer)
-        life.machine.kill()
-        self._world.net.drop_machine(life.machine, silently=with_power)
+        process.machine.kill()
+        self._world.net.drop_machine(process.machine, silently=with_power)
         if with_power:
             self.disk.lose_power()
         self.disk.on_power_cut = lambda: self.die(with_power=True)
@@ -144,8 +140,8 @@ class MasterHost:
         return WALL_START_MS + self.wall_ahead_ms + int(self._world.loop.time() * 1000)
 
 
-class Life:
-    """A master process on its machine. What the referee has seen of it so far is kept here, too."""
+class Incarnation:
+    """One incarnation of a master process, plus what the invariant checker has observed of it."""
 
     def __init__(self, host: MasterHost, world: RaftWorld, machine: Machine) -> None:
         self.host, self.machine = host, machine
@@ -154,8 +150,8 @@ class Life:
         self.seen_commit = self.seen_applied = self.led_term = 0
         self.seen_sequence = -1
         self.seen_vote: tuple[int, str | None] = (0, None)
-        self.new_ends: deque[tuple[int, int, int]] = deque()  # not on disk yet: journal record, log index, term
-        self.new_votes: deque[tuple[int, int, str]] = deque()  # not on disk yet: journal record, term, for whom
+        self.new_ends: deque[tuple[int, int, int]] = deque()  # not yet on disk: journal record, log index, term
+        self.new_votes: deque[tuple[int, int, str]] = deque()  # not yet on disk: journal record, term, candidate
         self.seen_terms: dict[int, int] = {}  # by log index
         self.state = MasterState()
         self._world = world
@@ -175,29 +171,31 @@ class Life:
     def engine(self) -> engine.Engine:
         return self.log.node.engine
 
-    def hear_echo(self, peer: str, message: RaftMessage) -> None:
-        """What the transport does with a message that comes over a link."""
+    def receive_duplicate(self, peer: str, message: RaftMessage) -> None:
+        """Deliver a duplicated message the way the transport would."""
         message_filter.MessageFilter.received(self.log.node.filter, peer, message)
         self.log.node.messages_handled()
 
     def _fail(self, error: DfsError) -> None:
-        """What `os._exit` is in a real process."""
+        """End the process after a fatal error, as `os._exit` does in a real master."""
         self._world.on_failure(self.host, error)
         self.host.die(with_power=False)
         raise MachineDied
 
 
 class RaftWorld:
-    """Hosts, net and time of one run. Use `installed()` around everything that touches the Raft code."""
+    """The hosts, network and clock of one run. Wrap all use of the Raft code in `installed()`."""
 
-    def __init__(self, seed: int, size: int, limits: RaftLimits, *, net_delay_s: float, echo_rate: float = 0.0) -> None:
-        self.seed, self.limits, self.echo_rate = seed, limits, echo_rate
-        self.loop = _NetLoop()  # type: ignore[abstract]  # what is not there is not used
+    def __init__(
+        self, seed: int, size: int, limits: RaftLimits, *, net_delay_s: float, duplicate_rate: float = 0.0
+    ) -> None:
+        self.seed, self.limits, self.duplicate_rate = seed, limits, duplicate_rate
+        self.loop = _NetLoop()  # type: ignore[abstract]  # the missing methods are unused
         self.net = VirtualNet(self.loop, random.Random(f"{seed} net"), delay_s=net_delay_s)
         self.loop.net = self.net
         names = [f"m{number}" for number in range(1, size + 1)]
         self.hosts = {name: MasterHost(self, name) for name in names}
-        self.computers = dict(self.hosts)  # those that were replaced, too
+        self.computers = dict(self.hosts)  # includes replaced machines
         self.peers = {name: f"{host.address}:{RAFT_PORT}" for name, host in self.hosts.items()}
         for host in self.hosts.values():
             self.net.name_host(host.address, host.name)
@@ -207,7 +205,7 @@ class RaftWorld:
         self._echo_rng = random.Random(f"{seed} echo")
 
     def switch_on_replaced(self, name: str, disk: VirtualDisk) -> MasterHost:
-        """Return the old machine of a master, with the disk that it had: another computer at another address."""
+        """Return a master's replaced machine with its old disk, as a separate computer with its own address."""
         computer = f"old {name}"
         host = self.computers.get(computer) or MasterHost(self, name, computer=computer)
         self.computers[computer] = host
@@ -215,18 +213,18 @@ class RaftWorld:
         host.use_disk(disk)
         return host
 
-    def life_of(self, machine: Machine) -> Life | None:
+    def process_of(self, machine: Machine) -> Incarnation | None:
         host = self.computers.get(machine.name)
-        life = host.life if host is not None else None
-        return life if life is not None and life.machine is machine else None
+        process = host.process if host is not None else None
+        return process if process is not None and process.machine is machine else None
 
     def rng_of(self, machine: Machine | None) -> random.Random:
         return self._rng if machine is None else self.computers[machine.name].rng
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Exchange the names for the length of a run."""
-        changes = self._exchanged_names()
+        """Patch the Raft modules to use the virtual environment for the duration of a run."""
+        changes = self._patches()
         before = [(owner, name, getattr(owner, name)) for owner, name, _ in changes]
         try:
             for owner, name, value in changes:
@@ -237,12 +235,12 @@ class RaftWorld:
                 setattr(owner, name, value)
             VirtualOs.forget()
 
-    def _exchanged_names(self) -> list[tuple[Any, str, Any]]:
+    def _patches(self) -> list[tuple[Any, str, Any]]:
         limits = self.limits
         time = SimpleNamespace(monotonic=self._monotonic)
         system = VirtualOs(self.rng_of)
 
-        def draw() -> float:
+        def uniform() -> float:
             return self.rng_of(current_machine()).random()
 
         return [
@@ -252,7 +250,7 @@ class RaftWorld:
             (node, "os", system),
             (node, "fcntl", SimpleNamespace(flock=lambda *_: None, LOCK_EX=0, LOCK_NB=0)),
             (node, "Journal", self._make_journal),
-            (node, "MessageFilter", self._make_gate),
+            (node, "MessageFilter", self._make_filter),
             (node, "CHECKPOINT_ENTRIES", limits.checkpoint_entries),
             (engine, "time", time),
             (raft_checkpoint, "CheckpointWriter", self._make_checkpoint_writer),
@@ -262,12 +260,12 @@ class RaftWorld:
             (engine, "BACKLOG_LOW", min(engine.BACKLOG_LOW, limits.backlog // 2)),
             (engine, "CHECKPOINT_BACKLOG", min(engine.CHECKPOINT_BACKLOG, limits.backlog)),
             (_LIBRARY, "monotonicTime", self._monotonic),
-            (_LIBRARY, "random", SimpleNamespace(random=draw)),
+            (_LIBRARY, "random", SimpleNamespace(random=uniform)),
             (message_filter, "time", time),
             (link, "time", time),
             (link, "os", system),
             (transport, "time", time),
-            (transport, "draw", draw),
+            (transport, "draw", uniform),
             (membership, "os", system),
             (raft_journal, "os", system),
             (identity, "os", system),
@@ -277,7 +275,7 @@ class RaftWorld:
             (raft_checkpoint, "os", system),
             (raft_checkpoint, "time", time),
             (raft_checkpoint, "PIECE_SIZE", limits.piece_size),
-            (checkpoint, "PIECE_SIZE", limits.piece_size),  # small ones take many turns to be loaded
+            (checkpoint, "PIECE_SIZE", limits.piece_size),  # small pieces make a load take many turns
         ]
 
     def _monotonic(self) -> float:
@@ -288,57 +286,57 @@ class RaftWorld:
         machine = current_machine()
         return self.loop.now_s if machine is None else machine.boot_s()
 
-    def _make_journal(self, folder: Any, *, name: str, fsync: bool) -> Journal:
+    def _make_journal(self, directory: Any, *, name: str, fsync: bool) -> Journal:
         machine = current_machine()
         assert machine is not None
-        journal = _VirtualJournal(folder, name=name, fsync=fsync, segment_size=self.limits.segment_size)
-        life = self.life_of(machine)
-        assert life is not None
-        journal.virtual_writer = life.writer = VirtualWriter(self, machine, journal)
+        journal = _VirtualJournal(directory, name=name, fsync=fsync, segment_size=self.limits.segment_size)
+        process = self.process_of(machine)
+        assert process is not None
+        journal.virtual_writer = process.writer = VirtualWriter(self, machine, journal)
         journal.pace_rng = random.Random(f"{self.seed} {machine.name} {self.loop.now_s}")
         return journal
 
-    def _make_gate(self, *arguments: Any) -> message_filter.MessageFilter:
+    def _make_filter(self, *arguments: Any) -> message_filter.MessageFilter:
         machine = current_machine()
         assert machine is not None
-        gate = _EchoingGate(*arguments)
-        gate.world, gate.host = self, self.computers[machine.name]
-        return gate
+        filter_ = _DuplicatingFilter(*arguments)
+        filter_.world, filter_.host = self, self.computers[machine.name]
+        return filter_
 
-    def echo_later(self, peer: str, host: MasterHost, message: RaftMessage) -> None:
-        """Let a message come a second time now and then: to whichever life the host has by then."""
-        if self._echo_rng.random() < self.echo_rate and not isinstance(message, _NEVER_ECHOED):
+    def duplicate_later(self, peer: str, host: MasterHost, message: RaftMessage) -> None:
+        """Occasionally schedule a second delivery of a message, to whichever process the host runs by then."""
+        if self._echo_rng.random() < self.duplicate_rate and not isinstance(message, _NEVER_DUPLICATED):
             delay_s = self._echo_rng.choice((0.01, 0.1, 0.5, 1.5)) * self._echo_rng.random()
-            folders = self.hosts[peer].folder_count
-            self.loop.call_later(delay_s, self._echo, peer, folders, host, message, context=_NOWHERE)
+            folders = self.hosts[peer].directory_count
+            self.loop.call_later(delay_s, self._echo, peer, folders, host, message, context=_NO_MACHINE)
 
     def _echo(self, peer: str, folders: int, host: MasterHost, message: RaftMessage) -> None:
-        life = host.life
-        if folders != self.hosts[peer].folder_count:
-            return  # who joins anew must know that nothing of its former self is on the way
-        if self.echo_rate and life is not None and life.is_started and self.net.is_open(peer, host.computer):
-            self.loop.call_soon(life.hear_echo, peer, message, context=life.machine.context.copy())
+        process = host.process
+        if folders != self.hosts[peer].directory_count:
+            return  # the join protocol assumes that no message from the sender's previous disk is in transit
+        if self.duplicate_rate and process is not None and process.is_started and self.net.is_open(peer, host.computer):
+            self.loop.call_soon(process.receive_duplicate, peer, message, context=process.machine.context.copy())
 
-    def _make_checkpoint_writer(self, folder: raft_checkpoint.CheckpointFolder) -> CheckpointWriter:
-        return _VirtualCheckpointWriter(self, folder)
+    def _make_checkpoint_writer(self, directory: raft_checkpoint.CheckpointFolder) -> CheckpointWriter:
+        return _VirtualCheckpointWriter(self, directory)
 
 
-class _EchoingGate(message_filter.MessageFilter):
-    """The gate of a network that delivers some messages twice, the second time late and out of order.
+class _DuplicatingFilter(message_filter.MessageFilter):
+    """A message filter that receives some messages a second time, late and out of order.
 
-    Our links cannot do that, as each frame's counter is under its MAC; Raft must not depend on it.
+    Real links cannot do this, because the MAC covers each frame's counter, but Raft's safety must not depend on that.
     """
 
     world: RaftWorld
     host: MasterHost
 
     def received(self, peer: str, message: RaftMessage) -> None:
-        self.world.echo_later(peer, self.host, message)
+        self.world.duplicate_later(peer, self.host, message)
         super().received(peer, message)
 
 
 class _NetLoop(VirtualLoop):
-    """The loop with the two calls of asyncio that make connections."""
+    """A virtual loop with asyncio's `create_server` and `create_connection`."""
 
     net: VirtualNet
 
@@ -354,7 +352,7 @@ class _NetLoop(VirtualLoop):
 
 
 class _Node(_LIBRARY_NODE):  # type: ignore[misc]  # the library has no types
-    """The library keeps nodes in sets: their order must not depend on the process."""
+    """A node with a deterministic hash, because the library iterates over sets of nodes."""
 
     def __init__(self, id: Any, **rest: Any) -> None:  # noqa: A002 - the library's name
         super().__init__(id, **rest)
@@ -368,7 +366,7 @@ class _Node(_LIBRARY_NODE):  # type: ignore[misc]  # the library has no types
 
 
 class _InstantThread:
-    """A thread that has done its work as soon as it is started."""
+    """A fake thread that runs its target synchronously in `start`."""
 
     def __init__(self, *, target: Callable[[], None], name: str, daemon: bool) -> None:
         del name, daemon
@@ -378,29 +376,28 @@ class _InstantThread:
         self._target()
 
     def join(self) -> None:
-        """Do nothing: it has ended."""
+        """Do nothing: the target has already finished."""
 
 
 class _VirtualJournal(Journal):
-    """The journal with its writer on the loop, on a disk that is now and then so quick that the loop writes itself, and
-    stands still meanwhile."""
+    """A journal with a simulated writer thread, on a disk that is sometimes fast enough for inline writes."""
 
     virtual_writer: VirtualWriter
     pace_rng: random.Random
-    _quick_left = 0  # looks at the pace of the disk until it changes
+    _quick_left = 0  # reads of `is_disk_fast` until its value is chosen again
     _is_quick_now = False
 
     @property
-    def is_quick(self) -> bool:
+    def is_disk_fast(self) -> bool:
         if not self._quick_left:
-            self._is_quick_now = self.pace_rng.random() < QUICK_SHARE
+            self._is_quick_now = self.pace_rng.random() < FAST_DISK_SHARE
             self._quick_left = self.pace_rng.randint(1, 200)
         self._quick_left -= 1
         return self._is_quick_now
 
-    def _write_here(self, batch: Any) -> bool:
-        """Write, and let the machine do nothing else for as long as its disk takes."""
-        is_done = super()._write_here(batch)
+    def _write_inline(self, batch: Any) -> bool:
+        """Write inline, and pause the machine for the duration of the disk latency."""
+        is_done = super()._write_inline(batch)
         if is_done:
             self.virtual_writer.hold_up()
         return is_done
@@ -414,7 +411,7 @@ class _VirtualJournal(Journal):
 
 
 class VirtualWriter:
-    """The journal's queue and writer thread: each job is done by the journal's own step after the disk's delay."""
+    """The journal's queue and writer thread, which runs the journal's real write step after a disk delay."""
 
     def __init__(self, world: RaftWorld, machine: Machine, journal: Journal) -> None:
         self.jobs: deque[Any] = deque()
@@ -434,19 +431,19 @@ class VirtualWriter:
         return self.jobs.popleft()
 
     def join(self) -> None:
-        """Do all that is left at once."""
+        """Run all remaining jobs immediately."""
         while self.jobs and not self._is_broken:
             self._step()
 
     def hold_up(self) -> None:
-        """Let the machine stand still while the disk works."""
+        """Pause the machine for one disk latency."""
         machine = self._machine
         if not machine.is_paused:
             machine.pause()
-            self._world.loop.call_later(self._delay_s(), machine.resume, context=_NOWHERE)
+            self._world.loop.call_later(self._delay_s(), machine.resume, context=_NO_MACHINE)
 
     def be_interrupted(self, rng: random.Random) -> None:
-        """The power fails while the job is under way: do the first few operations of it."""
+        """Simulate a power loss during the current job by running only its first few operations."""
         disk = self._world.computers[self._machine.name].disk
         disk.on_power_cut = lambda: None
         disk.operations_left = rng.randint(0, 3)
@@ -471,30 +468,30 @@ class VirtualWriter:
         if self.jobs:
             self._work_after(self._delay_s())
         elif self._journal._needs_mark:
-            self._work_after(raft_journal._SETTLE_S)
+            self._work_after(raft_journal._MARK_DELAY_S)
 
     def _step(self) -> None:
-        """One round of what the thread does for ever."""
+        """Run one iteration of the writer thread's loop."""
         journal = self._journal
         try:
             journal._write_next()
         except OSError as error:
             self._is_broken = True
             doing = "writing the Raft journal"
-            journal._report(journal._failed, raft_journal.disk_error(error, journal.folder, doing))
+            journal._report(journal._failed, raft_journal.disk_error(error, journal.directory, doing))
 
 
 class _VirtualCheckpointWriter(CheckpointWriter):
-    """Takes the state at once, as a fork does, and writes it a while later."""
+    """A checkpoint writer that captures the state immediately, like a fork, and writes it after a delay."""
 
-    def __init__(self, world: RaftWorld, folder: raft_checkpoint.CheckpointFolder) -> None:
-        super().__init__(folder)
+    def __init__(self, world: RaftWorld, directory: raft_checkpoint.CheckpointFolder) -> None:
+        super().__init__(directory)
         self._world = world
         self._status: int | None = None
         self._attempt = 0
 
     def start(self, head: CheckpointHead, dump: Callable[[], Iterator[bytes]]) -> None:
-        assert not self._child, "a checkpoint is being written already"
+        assert not self._child, "a checkpoint is already being written"
         self._attempt += 1
         self.index, self._child, self._status = head.index, 1, None
         rng = self._world.rng_of(current_machine())
@@ -505,8 +502,8 @@ class _VirtualCheckpointWriter(CheckpointWriter):
             return
         draft = self._draft(head.index)
         try:
-            write_checkpoint(draft, head, pieces, fsync=self._folder.fsync)
-            self._folder.publish(draft, head.index)
+            write_checkpoint(draft, head, pieces, fsync=self._directory.fsync)
+            self._directory.publish(draft, head.index)
             self._status = 0
         except OSError as error:
             self._status = error.errno

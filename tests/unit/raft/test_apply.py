@@ -1,4 +1,4 @@
-"""What ends a master that applies a log entry, and with which words? Nothing may be applied after it."""
+"""Tests of fatal errors while applying log entries, and of reading a stopped master's data directory."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
 from dfs.raft.replicated_log import encode_commands
 from tests.support.raft.group import CommandList
 from tests.support.raft.single import SingleNode as Node
-from tests.support.raft.single import append, entries, journal_folder
+from tests.support.raft.single import append, entries, journal_directory
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
-    with journal_folder() as name:
+def directory() -> Iterator[Path]:
+    with journal_directory() as name:
         yield name
 
 
@@ -32,14 +32,14 @@ def folder() -> Iterator[Path]:
             VersionMismatch("the command 99 is newer: upgrade this master"),
             "^the command 99 is newer: upgrade this master$",
         ),
-        (MemoryError(), "no memory for applying log entry 3.*nothing is lost"),
+        (MemoryError(), "out of memory while applying log entry 3.*No data was lost"),
         (RecursionError("too deep"), "applying log entry 3 raised RecursionError"),
     ],
 )
-def test_what_apply_raises_ends_the_master_before_anything_later_is_applied(
-    raised: Exception, words: str, folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_apply_error_stops_the_master_before_later_entries(
+    raised: Exception, words: str, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node = Node(folder)
+    node = Node(directory)
     apply = CommandList.apply_encoded
 
     def raise_second(machine: CommandList, command: bytes) -> Any:
@@ -60,24 +60,24 @@ def test_what_apply_raises_ends_the_master_before_anything_later_is_applied(
     again = node.restart()
     again.get("b", append(5, [], commit=5))
     again.engine.tick()
-    assert again.machine.commands == [b"x"] * 4, "the log has all of it"
+    assert again.machine.commands == [b"x"] * 4, "the whole log is replayed"
     again.close()
 
 
-def test_no_memory_for_a_message_ends_the_master(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(folder)
+def test_memory_error_in_a_message_stops_the_master(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(directory)
 
     def fail(*_: object) -> None:
         raise MemoryError
 
     monkeypatch.setattr(node.journal, "_put", fail)
     assert node.get("b", append(1, entries(2, 5), previous_term=0)) == []
-    assert "no memory for handling a Raft message" in str(node.failures[0])
+    assert "out of memory while handling a Raft message" in str(node.failures[0])
     node.close()
 
 
-def test_a_state_of_a_newer_level_ends_the_master(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(folder)
+def test_newer_feature_level_stops_the_master(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(directory)
     monkeypatch.setattr(CommandList, "level", LEVEL + 1)
     node.get("b", append(1, entries(2, 5), previous_term=0, commit=5))
     with pytest.raises(Exception, match="upgrade this master"):
@@ -86,30 +86,30 @@ def test_a_state_of_a_newer_level_ends_the_master(folder: Path, monkeypatch: pyt
     node.close()
 
 
-def test_the_journal_says_when_the_log_holds_what_older_programs_do_not_know(folder: Path) -> None:
+def test_journal_format_is_raised_with_the_feature_level(directory: Path) -> None:
     def versions() -> list[int]:
-        heads = [parse_head(path.read_bytes()) for path in sorted(folder.glob("*.seg"))]
+        heads = [parse_head(path.read_bytes()) for path in sorted(directory.glob("*.seg"))]
         return [head.version for head in heads if head is not None]
 
-    journal = Journal(folder, name="a", fsync=False)
+    journal = Journal(directory, name="a", fsync=False)
     journal.attach(lambda *_: None, lambda: None, lambda _error: None)
     journal.append(b"x", 1, 0)
     journal.flush()
     journal.close()
     assert versions() == [FORMAT_FIRST]
-    journal = Journal(folder, name="a", fsync=False)
+    journal = Journal(directory, name="a", fsync=False)
     journal.attach(lambda *_: None, lambda: None, lambda _error: None)
     journal.raise_format()
     journal.close()
-    assert versions() == [FORMAT_FIRST, FORMAT_FIRST, FORMAT_NEWEST], "at once, without another entry"
-    journal = Journal(folder, name="a", fsync=False)
-    assert versions()[-1] == FORMAT_NEWEST, "and from then on"
+    assert versions() == [FORMAT_FIRST, FORMAT_FIRST, FORMAT_NEWEST], "immediately, without a new entry"
+    journal = Journal(directory, name="a", fsync=False)
+    assert versions()[-1] == FORMAT_NEWEST, "later segments keep the format"
     assert journal.last_index == 1
     journal.close()
 
 
-def test_the_folder_of_a_stopped_master_is_read_whole_and_not_changed(folder: Path) -> None:
-    data_dir = folder / "m1"
+def test_stopped_masters_directory_is_read_completely_and_unchanged(directory: Path) -> None:
+    data_dir = directory / "m1"
     node = Node(data_dir / "raft")
     node.get("b", append(1, entries(2, 9), previous_term=0, commit=4))
     node.engine.tick()
@@ -117,16 +117,16 @@ def test_the_folder_of_a_stopped_master_is_read_whole_and_not_changed(folder: Pa
     before = {path: path.read_bytes() for path in data_dir.rglob("*") if path.is_file()}
     machine = CommandList()
     assert read_folder(data_dir, machine) == LogEnd(1, 9)
-    assert machine.commands == [b"x"] * 8, "what was not committed may have been acknowledged"
+    assert machine.commands == [b"x"] * 8, "entries not known to be committed may have been acknowledged"
     assert {path: path.read_bytes() for path in data_dir.rglob("*") if path.is_file()} == before
     with pytest.raises(NotFound, match="not the data directory of a master"):
-        read_folder(folder, machine)
+        read_folder(directory, machine)
 
 
-def test_a_folder_whose_log_misses_its_beginning_is_refused(folder: Path) -> None:
-    journal = Journal(folder / "raft" / "log", name="a", fsync=False)
+def test_directory_with_a_gap_in_the_log_is_rejected(directory: Path) -> None:
+    journal = Journal(directory / "raft" / "log", name="a", fsync=False)
     journal.attach(lambda *_: None, lambda: None, lambda _error: None)
     journal.append(encode_commands([b"x"]), 7, 0)
     journal.close()
-    with pytest.raises(StorageCorrupt, match="misses the entries from 1 to 6"):
-        read_folder(folder, CommandList())
+    with pytest.raises(StorageCorrupt, match="is missing entries 1 to 6"):
+        read_folder(directory, CommandList())

@@ -1,44 +1,44 @@
-"""Does the next log entry wait for those who will come, for them only, and never for long?"""
+"""Tests of the adaptive batching delay."""
 
 from __future__ import annotations
 
-from dfs.raft.batching import BATCH_WAIT_S, LEFT_OUT_MAX, BatchDelay
+from dfs.raft.batching import BACKOFF_MAX, BATCH_WAIT_S, BatchDelay
 
 SLOW_S, FAST_S = 2 * BATCH_WAIT_S, 0.5 * BATCH_WAIT_S
 
 
 def after_an_entry(decided: int, waiting: int, *, took_s: float = SLOW_S) -> tuple[BatchDelay, bool]:
-    """Return what there is after an entry of so many changes, during which others came, and whether it waits."""
+    """Complete one entry while other commands are queued; return the delay state and whether the next entry waits."""
     delay = BatchDelay()
     delay.entry_made(10.0)
     delay.decided(decided)
     return delay, delay.all_applied(waiting, 10.0 + took_s)
 
 
-def test_those_who_were_just_answered_are_waited_for() -> None:
+def test_next_entry_waits_for_recently_answered_clients() -> None:
     delay, is_waiting = after_an_entry(5, 3)
     assert is_waiting
     assert not delay.is_enough(7)
     assert delay.is_enough(8)
 
 
-def test_a_caller_that_was_alone_never_waits() -> None:
+def test_single_client_never_waits() -> None:
     delay, is_waiting = after_an_entry(1, 0)
     assert not is_waiting
     assert delay.is_enough(1)
 
 
-def test_after_a_quick_entry_they_are_waited_for_as_long_as_they_come() -> None:
+def test_delay_continues_after_fast_entries_while_it_pays_off() -> None:
     delay, is_waiting = after_an_entry(5, 3, took_s=FAST_S)
     assert is_waiting
     for _ in range(100):
         assert delay.is_enough(8)
         delay.entry_made(20.0)
         delay.decided(8)
-        assert delay.all_applied(0, 20.0 + FAST_S), "all came in time: they are waited for again"
+        assert delay.all_applied(0, 20.0 + FAST_S), "all commands arrived in time, so the delay applies again"
 
 
-def test_who_does_other_things_in_between_is_waited_for_ever_more_seldom_and_never_given_up() -> None:
+def test_delay_backs_off_exponentially_up_to_a_limit() -> None:
     delay = BatchDelay()
     waits = []
     for number in range(1000):
@@ -49,11 +49,11 @@ def test_who_does_other_things_in_between_is_waited_for_ever_more_seldom_and_nev
             delay.waited()
         assert delay.is_enough(1)
     assert waits[:5] == [0, 2, 6, 14, 30]
-    assert waits[-1] - waits[-2] == LEFT_OUT_MAX + 1
+    assert waits[-1] - waits[-2] == BACKOFF_MAX + 1
     delay.entry_made(20.0)
     delay.decided(3)
-    assert delay.all_applied(1, 20.0 + SLOW_S), "an entry as slow as the wait is worth it anyway"
-    delay.entry_made(21.0)  # with all four: they came
+    assert delay.all_applied(1, 20.0 + SLOW_S), "the delay always applies after a slow entry"
+    delay.entry_made(21.0)  # all four commands arrived in time
     delay.decided(4)
     while not delay.all_applied(0, 21.0 + FAST_S):
         delay.entry_made(21.0)
@@ -63,7 +63,7 @@ def test_who_does_other_things_in_between_is_waited_for_ever_more_seldom_and_nev
     assert delay.all_applied(0, 22.0 + FAST_S)
 
 
-def test_who_does_not_come_is_not_waited_for_again() -> None:
+def test_delay_ends_after_a_timeout() -> None:
     delay, _ = after_an_entry(5, 3)
     delay.waited()
     assert delay.is_enough(3)
@@ -73,7 +73,7 @@ def test_who_does_not_come_is_not_waited_for_again() -> None:
     assert delay.is_enough(3)
 
 
-def test_entries_that_are_on_their_way_together_count_as_one() -> None:
+def test_concurrent_entries_count_as_one_batch() -> None:
     delay = BatchDelay()
     delay.entry_made(10.0)
     delay.entry_made(10.0 + FAST_S)
@@ -84,11 +84,11 @@ def test_entries_that_are_on_their_way_together_count_as_one() -> None:
     assert delay.is_enough(4)
 
 
-def test_without_an_entry_of_own_changes_nobody_waits() -> None:
+def test_no_delay_without_a_proposed_entry() -> None:
     delay = BatchDelay()
     assert not delay.all_applied(0, 10.0)
     assert delay.is_enough(1)
     delay.entry_made(10.0)
     delay.decided(4)
     assert delay.all_applied(0, 10.0 + SLOW_S)
-    assert not delay.all_applied(0, 10.0 + 2 * SLOW_S)  # told already: the wait that goes on is not begun anew
+    assert not delay.all_applied(0, 10.0 + 2 * SLOW_S)  # a delay in progress is not restarted

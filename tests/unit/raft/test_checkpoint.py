@@ -1,8 +1,4 @@
-"""Is a checkpoint loaded only when every byte of it is what was written, and never lost to a newer one that failed?
-
-Each test names the fault letter of the pysyncobj study it guards against (h1: torn dump = empty state, h6: the child
-keeps sockets, j10: an older dump replaces a newer one).
-"""
+"""Tests that a checkpoint is loaded only if it is intact, and that a failed write never replaces a good one."""
 
 from __future__ import annotations
 
@@ -39,7 +35,7 @@ def head_at(index: int) -> CheckpointHead:
 
 
 @pytest.fixture
-def folder() -> Iterator[CheckpointFolder]:
+def directory() -> Iterator[CheckpointFolder]:
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         yield CheckpointFolder(Path(name) / "checkpoints", fsync=False)
 
@@ -47,27 +43,27 @@ def folder() -> Iterator[CheckpointFolder]:
 def finish(writer: CheckpointWriter) -> bool:
     deadline = time.monotonic() + 20
     while (result := writer.poll()) is None:
-        assert time.monotonic() < deadline, "the checkpoint child does not end"
+        assert time.monotonic() < deadline, "the checkpoint child did not exit"
         time.sleep(0.005)
     return result
 
 
-def store(folder: CheckpointFolder, index: int, pieces: list[bytes] = PIECES) -> Path:
-    draft = folder.folder / "draft"
+def store(directory: CheckpointFolder, index: int, pieces: list[bytes] = PIECES) -> Path:
+    draft = directory.folder / "draft"
     write_checkpoint(draft, head_at(index), pieces, fsync=True)
-    folder.publish(draft, index)
-    return folder.path(index)
+    directory.publish(draft, index)
+    return directory.path(index)
 
 
-def test_a_checkpoint_is_read_back_as_written(folder: CheckpointFolder) -> None:
-    path = store(folder, 42)
+def test_a_checkpoint_is_read_back_as_written(directory: CheckpointFolder) -> None:
+    path = store(directory, 42)
     assert verify_checkpoint(path) == head_at(42)
     assert list(read_pieces(path)) == PIECES
 
 
 @settings(max_examples=150, deadline=None)
 @given(where=st.floats(0, 1, exclude_max=True), bit=st.integers(0, 7))
-def test_fault_h1_one_flipped_bit_anywhere_is_refused(where: float, bit: int) -> None:
+def test_one_flipped_bit_anywhere_is_refused(where: float, bit: int) -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         path = Path(name) / "c"
         write_checkpoint(path, head_at(7), [b"alpha", b"beta" * 20], fsync=False)
@@ -80,7 +76,7 @@ def test_fault_h1_one_flipped_bit_anywhere_is_refused(where: float, bit: int) ->
 
 @settings(max_examples=60, deadline=None)
 @given(where=st.floats(0, 1, exclude_max=True))
-def test_fault_h1_a_torn_checkpoint_is_refused(where: float) -> None:
+def test_torn_checkpoint_is_refused(where: float) -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         path = Path(name) / "c"
         write_checkpoint(path, head_at(7), [b"alpha", b"beta" * 20], fsync=False)
@@ -90,31 +86,31 @@ def test_fault_h1_a_torn_checkpoint_is_refused(where: float) -> None:
             verify_checkpoint(path)
 
 
-def test_swapped_frames_are_refused_although_each_checksum_matches(folder: CheckpointFolder) -> None:
-    path = store(folder, 9, [b"aaaa", b"bbbb"])
-    other = store(folder, 10, [b"bbbb", b"aaaa"])
+def test_swapped_frames_are_rejected_despite_valid_checksums(directory: CheckpointFolder) -> None:
+    path = store(directory, 9, [b"aaaa", b"bbbb"])
+    other = store(directory, 10, [b"bbbb", b"aaaa"])
     mixed = other.read_bytes()[:-32] + path.read_bytes()[-32:]
     other.write_bytes(mixed)
     with pytest.raises(StorageCorrupt, match="digest"):
         verify_checkpoint(other)
 
 
-def test_the_newest_and_the_one_before_are_kept(folder: CheckpointFolder) -> None:
+def test_two_newest_checkpoints_are_kept(directory: CheckpointFolder) -> None:
     for index in (10, 20, 30):
-        store(folder, index)
-    assert folder.indexes() == [20, 30]
-    assert folder.newest() == folder.path(30)
+        store(directory, index)
+    assert directory.indexes() == [20, 30]
+    assert directory.newest() == directory.path(30)
 
 
-def test_leftover_drafts_are_cleared_at_start(folder: CheckpointFolder) -> None:
-    draft = folder.folder / "checkpoint-00000000000000000005.tmp"
+def test_temporary_files_are_removed_at_startup(directory: CheckpointFolder) -> None:
+    draft = directory.folder / "checkpoint-00000000000000000005.tmp"
     draft.write_bytes(b"half")
-    assert CheckpointFolder(folder.folder, fsync=False).newest() is None
+    assert CheckpointFolder(directory.folder, fsync=False).newest() is None
     assert not draft.exists()
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process has not ended; where nobody reaps orphans it may stay as a zombie."""
+    """Return whether a process is still running. An unreaped zombie counts as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -122,10 +118,8 @@ def is_running(pid: int) -> bool:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_child_whose_master_was_killed_in_the_last_moment_publishes_nothing(
-    folder: CheckpointFolder, tmp_path: Path
-) -> None:
-    """All is written, and synced while the master dies: the next one may be writing a draft of that name by now."""
+def test_orphaned_child_does_not_publish_its_checkpoint(directory: CheckpointFolder, tmp_path: Path) -> None:
+    """The master dies during the child's fsync, so a restarted master may be writing the same temporary file."""
     told = tmp_path / "child"
 
     def dump() -> Iterator[bytes]:
@@ -138,8 +132,8 @@ def test_a_child_whose_master_was_killed_in_the_last_moment_publishes_nothing(
     if not (master := os.fork()):
         try:
             master = os.getpid()
-            CheckpointWriter(folder).start(head_at(7), dump)
-            time.sleep(20)  # until the end
+            CheckpointWriter(directory).start(head_at(7), dump)
+            time.sleep(20)  # until it is killed
         finally:
             os._exit(0)
     deadline = time.monotonic() + 20
@@ -149,53 +143,53 @@ def test_a_child_whose_master_was_killed_in_the_last_moment_publishes_nothing(
     os.kill(master, signal.SIGKILL)
     os.waitpid(master, 0)
     while is_running(int(told.read_text())):
-        assert time.monotonic() < deadline, "the checkpoint child does not end"
+        assert time.monotonic() < deadline, "the checkpoint child did not exit"
         time.sleep(0.005)
-    assert folder.indexes() == []
+    assert directory.indexes() == []
 
 
-def test_the_child_writes_the_state_as_of_the_fork(folder: CheckpointFolder) -> None:
+def test_the_child_writes_the_state_as_of_the_fork(directory: CheckpointFolder) -> None:
     state = [b"before"]
-    writer = CheckpointWriter(folder)
+    writer = CheckpointWriter(directory)
     writer.start(head_at(5), lambda: iter(state))
     state[0] = b"after"
     assert finish(writer)
-    assert list(read_pieces(folder.path(5))) == [b"before"]
+    assert list(read_pieces(directory.path(5))) == [b"before"]
     assert writer.poll() is None
 
 
-def test_a_failing_dump_leaves_the_previous_checkpoint(folder: CheckpointFolder) -> None:
-    store(folder, 4)
+def test_a_failing_dump_leaves_the_previous_checkpoint(directory: CheckpointFolder) -> None:
+    store(directory, 4)
 
     def dump() -> Iterator[bytes]:
         yield b"some"
         raise OSError(28, "No space left on device")
 
-    writer = CheckpointWriter(folder)
+    writer = CheckpointWriter(directory)
     writer.start(head_at(8), dump)
     assert finish(writer) is False
-    assert folder.indexes() == [4]
+    assert directory.indexes() == [4]
 
 
-def test_fault_j10_a_stopped_child_publishes_nothing(folder: CheckpointFolder) -> None:
+def test_stopped_child_publishes_nothing(directory: CheckpointFolder) -> None:
     def dump() -> Iterator[bytes]:
         yield b"some"
         signal.pause()
 
-    writer = CheckpointWriter(folder)
+    writer = CheckpointWriter(directory)
     writer.start(head_at(8), dump)
     writer.stop()
     assert not writer.is_writing
-    assert folder.indexes() == []
-    assert list(folder.folder.iterdir()) == []
+    assert directory.indexes() == []
+    assert list(directory.folder.iterdir()) == []
 
 
-def test_fault_h6_the_child_holds_no_inherited_socket(folder: CheckpointFolder) -> None:
+def test_child_holds_no_inherited_socket(directory: CheckpointFolder) -> None:
     with socket.create_server(("127.0.0.1", 0)):
-        writer = CheckpointWriter(folder)
+        writer = CheckpointWriter(directory)
         writer.start(head_at(8), _sockets)
         assert finish(writer)
-    assert list(read_pieces(folder.path(8))) == [b"0"]
+    assert list(read_pieces(directory.path(8))) == [b"0"]
 
 
 def _sockets() -> Iterator[bytes]:
@@ -208,9 +202,9 @@ def _sockets() -> Iterator[bytes]:
     yield b"%d" % count
 
 
-def test_a_checkpoint_travels_in_bounded_pieces(folder: CheckpointFolder) -> None:
-    path = store(folder, 70, [os.urandom(PIECE_SIZE) for _ in range(3)])
-    other = CheckpointFolder(folder.folder.with_name("other"), fsync=True)
+def test_checkpoint_is_sent_in_bounded_pieces(directory: CheckpointFolder) -> None:
+    path = store(directory, 70, [os.urandom(PIECE_SIZE) for _ in range(3)])
+    other = CheckpointFolder(directory.folder.with_name("other"), fsync=True)
     sender, receiver = CheckpointSender(path, 70), CheckpointReceiver(other)
     draft, count = None, 0
     while draft is None:
@@ -223,9 +217,9 @@ def test_a_checkpoint_travels_in_bounded_pieces(folder: CheckpointFolder) -> Non
     assert draft.read_bytes() == path.read_bytes()
 
 
-def test_a_transfer_with_a_lost_piece_never_completes(folder: CheckpointFolder) -> None:
-    path = store(folder, 70, [os.urandom(PIECE_SIZE) for _ in range(3)])
-    receiver = CheckpointReceiver(CheckpointFolder(folder.folder.with_name("other"), fsync=False))
+def test_a_transfer_with_a_lost_piece_never_completes(directory: CheckpointFolder) -> None:
+    path = store(directory, 70, [os.urandom(PIECE_SIZE) for _ in range(3)])
+    receiver = CheckpointReceiver(CheckpointFolder(directory.folder.with_name("other"), fsync=False))
     sender = CheckpointSender(path, 70)
     pieces = [sender.next_piece() for _ in range(4)]
     sender.close()

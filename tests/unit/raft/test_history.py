@@ -1,4 +1,4 @@
-"""Does a master stop when its leader has another history, also after restarts, and never without need?"""
+"""Tests that a master stops if, and only if, its log has diverged from the leader's, including after restarts."""
 
 from __future__ import annotations
 
@@ -15,40 +15,40 @@ from dfs.raft.journal import Journal
 from dfs.raft.records import LogSums, parse_record
 from dfs.raft.wire import Append, AppendReply
 from tests.support.raft.single import SingleNode as Node
-from tests.support.raft.single import append, entries, entry, journal_folder
+from tests.support.raft.single import append, entries, entry, journal_directory
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
-    with journal_folder() as name:
+def directory() -> Iterator[Path]:
+    with journal_directory() as name:
         yield name
 
 
 def summed(message: Append, node: Node, **changes: int) -> Append:
-    """The message as a leader with the same log as `node` sends it."""
+    """Add the checksum that a leader with the same log as `node` would send."""
     sums = node.journal.sums
     total = sums.at(message.previous_index)
     assert total is not None
     return msgspec.structs.replace(message, **{"sum_start": sums.start, "sum": total, **changes})
 
 
-def test_another_entry_of_the_same_index_and_term_stops_the_follower(folder: Path) -> None:
-    """An older copy of a folder led again in a term that it had forgotten: Raft compares nothing else."""
-    node = Node(folder)
+def test_different_entry_with_the_same_index_and_term_stops_the_follower(directory: Path) -> None:
+    """A master restored from an old copy led again in a term it had forgotten; Raft compares only index and term."""
+    node = Node(directory)
     node.get("b", append(1, entries(2, 5), previous_term=0))
     heartbeat = append(5, [])
     assert node.get("b", summed(heartbeat, node))
-    assert node.get("b", heartbeat), "a leader of an older program sends no sum"
+    assert node.get("b", heartbeat), "a leader running an older version sends no checksum"
     assert not node.failures
     assert node.get("b", summed(heartbeat, node, sum=1)) == []
     (error,) = node.failures
     assert isinstance(error, StorageCorrupt)
-    assert "history has parted: leader b has another log up to entry 5" in str(error)
+    assert "diverged: leader b has a different log up to entry 5" in str(error)
     node.close()
 
 
-def test_a_sum_with_another_start_is_taken_over_and_compared_from_there(folder: Path) -> None:
-    node = Node(folder)
+def test_checksum_with_a_different_start_is_adopted(directory: Path) -> None:
+    node = Node(directory)
     node.get("b", append(1, entries(2, 5), previous_term=0))
     node.get("b", summed(append(4, []), node, sum_start=3, sum=77))
     assert (node.journal.sums.start, node.journal.sums.at(4)) == (3, 77)
@@ -60,8 +60,8 @@ def test_a_sum_with_another_start_is_taken_over_and_compared_from_there(folder: 
     node.close()
 
 
-def test_the_commit_index_survives_a_restart_and_guards_what_was_committed(folder: Path) -> None:
-    node = Node(folder)
+def test_commit_index_survives_a_restart_and_protects_committed_entries(directory: Path) -> None:
+    node = Node(directory)
     node.get("b", append(1, entries(2, 9), previous_term=0, commit=6))
     node.engine.tick()
     node.sync()
@@ -69,12 +69,12 @@ def test_the_commit_index_survives_a_restart_and_guards_what_was_committed(folde
     assert again.engine.commit_index == 6
     again.get("c", append(6, entries(7, 7, 4), term=4, previous_term=3))
     (error,) = again.failures
-    assert "history has parted: leader c has another log entry 6 than was committed" in str(error)
+    assert "diverged: leader c disagrees with the committed log entry 6" in str(error)
     again.close()
 
 
-def test_what_is_not_committed_may_still_be_replaced_after_a_restart(folder: Path) -> None:
-    node = Node(folder)
+def test_uncommitted_entries_can_be_replaced_after_a_restart(directory: Path) -> None:
+    node = Node(directory)
     node.get("b", append(1, entries(2, 9), previous_term=0, commit=6))
     node.engine.tick()
     node.sync()
@@ -85,9 +85,9 @@ def test_what_is_not_committed_may_still_be_replaced_after_a_restart(folder: Pat
     again.close()
 
 
-def test_a_mark_vouches_for_no_entry_that_comes_with_it(folder: Path) -> None:
-    """A torn write may leave the mark and, of what it came with, nothing: the entries before are others."""
-    journal = Journal(folder / "log", name="a", fsync=False)
+def test_mark_does_not_cover_its_own_batch(directory: Path) -> None:
+    """A torn write may keep the MARK but lose its batch, leaving the entries that the batch would have replaced."""
+    journal = Journal(directory / "log", name="a", fsync=False)
     for index in range(1, 6):
         journal.append(b"old", index, 1)
     journal.durable_index = 5
@@ -105,8 +105,8 @@ def test_a_mark_vouches_for_no_entry_that_comes_with_it(folder: Path) -> None:
     cuts=st.lists(st.tuples(st.integers(1, 30), st.integers(1, 9)), max_size=6),
     forgotten=st.integers(0, 20),
 )
-def test_sums_depend_on_the_log_alone(cuts: list[tuple[int, int]], forgotten: int) -> None:
-    """Whatever was cut off, written again and forgotten on the way."""
+def test_checksums_depend_only_on_the_log(cuts: list[tuple[int, int]], forgotten: int) -> None:
+    """Truncating, rewriting and compacting the log does not affect the checksum."""
     log, sums = [entry(index, 1) for index in range(1, 31)], LogSums()
     for one in log:
         sums.append(*one)
@@ -118,14 +118,14 @@ def test_sums_depend_on_the_log_alone(cuts: list[tuple[int, int]], forgotten: in
         for one in new:
             sums.append(*one)
     sums.forget_before(min(forgotten, len(log)))
-    fresh = LogSums()
+    queued = LogSums()
     for one in log:
-        fresh.append(*one)
-    assert sums.start == fresh.start == 1
-    assert sums.at(len(log)) == fresh.at(len(log)) is not None
+        queued.append(*one)
+    assert sums.start == queued.start == 1
+    assert sums.at(len(log)) == queued.at(len(log)) is not None
 
 
-def test_sums_survive_restarts_and_released_segments(folder: Path) -> None:
+def test_checksums_survive_restarts_and_segment_deletion(directory: Path) -> None:
     def write(journal: Journal, upto: int) -> int:
         journal.attach(lambda *_: None, lambda: None, lambda _error: None)
         journal.set_vote(1, None)
@@ -135,15 +135,15 @@ def test_sums_survive_restarts_and_released_segments(folder: Path) -> None:
         assert total is not None
         return total
 
-    fresh = LogSums()
+    queued = LogSums()
     for index in range(1, 41):
-        fresh.append(b"%d" % index * 300, index, 1)
+        queued.append(b"%d" % index * 300, index, 1)
     for upto in (10, 20, 30, 40):
-        journal = Journal(folder, name="a", fsync=False, segment_size=4096)
-        assert (write(journal, upto), journal.sums.start) == (fresh.at(upto), 1)
+        journal = Journal(directory, name="a", fsync=False, segment_size=4096)
+        assert (write(journal, upto), journal.sums.start) == (queued.at(upto), 1)
         if upto == 30:
             journal.release(15)
         journal.close()
-    last = Journal(folder, name="a", fsync=False, segment_size=4096)
+    last = Journal(directory, name="a", fsync=False, segment_size=4096)
     assert last.first_index > 1
     last.close()

@@ -1,4 +1,4 @@
-"""Which cluster.ini does a master refuse, and whom does it not listen to? Rules and files, no network."""
+"""Tests of the rules by which a master rejects a cluster.ini or a peer's disk."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from dfs.raft.wire import Life, Refusal
 MASTERS = ("m1", "m2", "m3")
 
 
-def identity(folder: Path, *listed: str, is_member: bool = True) -> Identity:
-    return Identity(folder, "m1", listed or MASTERS, is_member=is_member, fsync=False)
+def identity(directory: Path, *listed: str, is_member: bool = True) -> Identity:
+    return Identity(directory, "m1", listed or MASTERS, is_member=is_member, fsync=False)
 
 
 def life(
@@ -25,16 +25,16 @@ def life(
 
 
 @pytest.mark.parametrize("listed", [("m1", "m2"), ("m1",), ("m1", "m2", "m4")])
-def test_a_member_refuses_a_file_that_lacks_a_master_it_knew(listed: tuple[str, ...], tmp_path: Path) -> None:
+def test_member_rejects_a_config_that_omits_a_known_master(listed: tuple[str, ...], tmp_path: Path) -> None:
     identity(tmp_path).check_listed()
-    with pytest.raises(ConfigError, match=r"lacks \[master:m.*Put back what is missing"):
+    with pytest.raises(ConfigError, match=r"lacks \[master:m.*Restore the missing sections"):
         identity(tmp_path, *listed).check_listed()
 
 
 @pytest.mark.parametrize(
     ("had", "wanted", "fits"), [(1, 2, 0), (1, 3, 0), (2, 3, 1), (3, 4, 1), (3, 5, 1), (3, 6, 0), (3, 7, 0)]
 )
-def test_a_file_may_add_masters_as_long_as_the_old_ones_are_a_majority(
+def test_config_may_add_masters_while_the_old_ones_are_a_quorum(
     had: int, wanted: int, fits: int, tmp_path: Path
 ) -> None:
     names = [f"m{number}" for number in range(1, wanted + 1)]
@@ -42,7 +42,7 @@ def test_a_file_may_add_masters_as_long_as_the_old_ones_are_a_majority(
     again = identity(tmp_path, *names)
     if fits:
         again.check_listed()
-        identity(tmp_path, *names[:had]).check_listed()  # a name of which nobody has heard may go again: a typo
+        identity(tmp_path, *names[:had]).check_listed()  # a name that never connected may be a typo, and can be removed
         again.note("m4" if had == 3 else "m3", life("d4"))
         with pytest.raises(ConfigError, match="lacks"):
             identity(tmp_path, *names[:had]).check_listed()
@@ -51,18 +51,18 @@ def test_a_file_may_add_masters_as_long_as_the_old_ones_are_a_majority(
             again.check_listed()
 
 
-def test_a_master_that_is_joining_may_have_any_file(tmp_path: Path) -> None:
+def test_joining_master_accepts_any_config(tmp_path: Path) -> None:
     identity(tmp_path)
     identity(tmp_path, "m1", "m9", is_member=False).check_listed()
 
 
-def test_a_damaged_file_is_refused_with_the_way_out(tmp_path: Path) -> None:
+def test_damaged_identity_file_is_rejected_with_advice(tmp_path: Path) -> None:
     (tmp_path / FILE).write_bytes(b"{}")
     with pytest.raises(StorageCorrupt, match="move this file away"):
         identity(tmp_path)
 
 
-def test_a_disk_that_was_replaced_is_not_listened_to_even_after_a_restart(tmp_path: Path) -> None:
+def test_replaced_disk_is_rejected_even_after_a_restart(tmp_path: Path) -> None:
     first = identity(tmp_path)
     first.note("m3", life("old"))
     assert first.refusal("m3", life("old")) is None
@@ -74,23 +74,23 @@ def test_a_disk_that_was_replaced_is_not_listened_to_even_after_a_restart(tmp_pa
     assert identity(tmp_path).refusal("m3", life("new")) is None
 
 
-def test_a_disk_that_forgot_what_it_said_was_set_back(tmp_path: Path) -> None:
+def test_disk_behind_its_acknowledgements_is_rejected_as_rolled_back(tmp_path: Path) -> None:
     known = identity(tmp_path)
     known.note("m2", life("d2"))
     known.seen["m2"] = (5, 40)
     for now in ((5, 40), (5, 41), (6, 3)):
-        assert known.refusal("m2", life("d2", term=now[0], last=now[1])) is None, "within a term nothing is cut off"
+        assert known.refusal("m2", life("d2", term=now[0], last=now[1])) is None, "the log has not gone back"
     for now in ((5, 39), (4, 90)):
         refusal = known.refusal("m2", life("d2", term=now[0], last=now[1]))
         assert refusal is not None
         assert refusal[0] is Refusal.SET_BACK
     known.save()
-    assert identity(tmp_path).refusal("m2", life("d2", term=5, last=39)) is not None, "it is kept"
-    assert known.refusal("m2", life("d2", term=1, last=1, is_member=False)) is None, "who joins has promised nothing"
+    assert identity(tmp_path).refusal("m2", life("d2", term=5, last=39)) is not None, "the position is persisted"
+    assert known.refusal("m2", life("d2", term=1, last=1, is_member=False)) is None, "a joining master is exempt"
 
 
-def test_a_disk_that_was_set_back_is_noticed_though_its_term_has_grown_since(tmp_path: Path) -> None:
-    """Another master, who remembers less, was met first."""
+def test_rollback_is_detected_although_the_term_has_increased(tmp_path: Path) -> None:
+    """The rolled-back master first connected to a peer that remembers less of its log."""
     known = identity(tmp_path)
     before = msgspec.structs.replace(life("d2", term=4, last=61), run=7)
     known.note("m2", before)
@@ -100,30 +100,30 @@ def test_a_disk_that_was_set_back_is_noticed_though_its_term_has_grown_since(tmp
     assert refusal is not None
     assert refusal[0] is Refusal.SET_BACK
     same = msgspec.structs.replace(now, run=7)
-    assert known.refusal("m2", same) is None, "one process may cut off what a newer leader does not have"
+    assert known.refusal("m2", same) is None, "a running process may truncate entries that a newer leader lacks"
     sound = msgspec.structs.replace(now, begun=(4, 61))
     assert known.refusal("m2", sound) is None
     known.meet("m2", sound)
     known.seen["m2"] = (6, 58)
-    assert known.refusal("m2", sound) is None, "what was heard of a process does not count against its own beginning"
+    assert known.refusal("m2", sound) is None, "a process's later progress is not compared with its own start"
 
 
-def test_a_copy_asks_members_which_disks_the_others_have(tmp_path: Path) -> None:
+def test_copy_learns_disk_ids_from_members(tmp_path: Path) -> None:
     copied = identity(tmp_path)
     copied.note("m3", life("old"))
     disk = copied.disk
-    copied.begin_anew()
+    copied.reset_disk_id()
     assert copied.disk != disk
     again = identity(tmp_path, is_member=False)
-    assert again.refusal("m3", life("new")) is None, "what the copy knew may be outdated"
+    assert again.refusal("m3", life("new")) is None, "the copy's disk IDs may be outdated"
     again.learn(life("d2", m1=(1, disk), m3=(2, "new")))
     assert again.refusal("m3", life("old", 1)) is not None
     assert again.refusal("m3", life("new", 2)) is None
-    assert again.generation == 2, "the disk that it was before was the first one"
+    assert again.generation == 2, "its previous disk was generation 1"
 
 
-def test_a_replaced_master_convinces_no_newcomer_that_the_others_are_replaced(tmp_path: Path) -> None:
-    """It was switched off before these got their disks of today, and is the first whom the newcomer meets."""
+def test_replaced_master_cannot_mislead_a_joining_master(tmp_path: Path) -> None:
+    """The replaced master was powered off before the others got their current disks, and connects first."""
     joining = identity(tmp_path, is_member=False)
     old = life("old m2", 1, m3=(1, "old m3"))
     joining.note("m2", old)
@@ -134,13 +134,13 @@ def test_a_replaced_master_convinces_no_newcomer_that_the_others_are_replaced(tm
     assert joining.is_replaced("m2", old)
 
 
-def test_a_master_that_joins_wants_all_masters_in_its_file(tmp_path: Path) -> None:
+def test_joining_master_requires_all_masters_in_its_config(tmp_path: Path) -> None:
     refusal = identity(tmp_path, is_member=False).refusal("m2", life("d2", m5=(1, "d5")))
     assert refusal is not None
     assert "lacks [master:m5]" in refusal[1]
 
 
-def test_the_file_may_grow(tmp_path: Path) -> None:
+def test_config_may_grow(tmp_path: Path) -> None:
     identity(tmp_path)
     content = msgspec.json.decode((tmp_path / FILE).read_bytes())
     (tmp_path / FILE).write_bytes(msgspec.json.encode(content | {"of_a_later_version": 1}))

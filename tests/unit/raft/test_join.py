@@ -1,4 +1,4 @@
-"""When does the word of a master with an empty disk count again? The rules, answer by answer."""
+"""Tests of the join protocol for a master with an empty disk, and of the staleness bound."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from dfs.raft.rounds import ASK_INTERVAL_S, StateAge
 EMPTY, BLANK, MEMBER, LEADER = PeerStatus
 
 
-def newcomer(folder: Path, *peers: str) -> Membership:
-    """Return the membership of an empty master that has just asked."""
-    made = Membership(folder, "a", peers, fsync=False)
+def newcomer(directory: Path, *peers: str) -> Membership:
+    """Return the membership of an empty master that has just sent its join queries."""
+    made = Membership(directory, "a", peers, fsync=False)
     assert made.round_due(100.0) == made.round
     return made
 
@@ -26,7 +26,7 @@ def test_an_empty_master_may_neither_vote_nor_follow(tmp_path: Path) -> None:
     assert (made.is_member, made.may_follow, made.is_founder) == (False, False, False)
 
 
-def test_it_follows_once_all_others_have_told_their_terms(tmp_path: Path) -> None:
+def test_empty_master_follows_once_all_peers_report_their_terms(tmp_path: Path) -> None:
     made = newcomer(tmp_path, "b", "c")
     assert not made.answered("b", made.round, 7, LEADER, 50)
     assert not made.may_follow
@@ -34,7 +34,7 @@ def test_it_follows_once_all_others_have_told_their_terms(tmp_path: Path) -> Non
     assert (made.may_follow, made.term) == (True, 9)
 
 
-def test_an_answer_to_another_life_or_round_is_no_answer(tmp_path: Path) -> None:
+def test_reply_to_another_process_or_round_is_ignored(tmp_path: Path) -> None:
     made, other = newcomer(tmp_path, "b", "c"), newcomer(tmp_path, "b", "c")
     assert made.round != other.round
     for peer in ("b", "c"):
@@ -43,18 +43,18 @@ def test_an_answer_to_another_life_or_round_is_no_answer(tmp_path: Path) -> None
     assert not made.may_follow
 
 
-def test_answers_of_different_rounds_are_not_added_up(tmp_path: Path) -> None:
+def test_replies_of_different_rounds_are_not_combined(tmp_path: Path) -> None:
     made = newcomer(tmp_path, "b", "c")
     made.answered("b", made.round, 0, EMPTY, 1)
     before = made.round
-    assert made.round_due(100.0 + 2 * JOIN_INTERVAL_S) == before, "the same round is asked again while it is young"
+    assert made.round_due(100.0 + 2 * JOIN_INTERVAL_S) == before, "the round is retried until it times out"
     assert made.round_due(100.0 + 2 * ROUND_TIMEOUT_S) == before + 1
     made.answered("c", made.round, 0, EMPTY, 1)
     assert not made.is_founder
 
 
 @pytest.mark.parametrize("standings", [(EMPTY, EMPTY), (EMPTY, BLANK), (BLANK, BLANK)])
-def test_masters_that_are_all_empty_found_a_cluster(standings: tuple[PeerStatus, PeerStatus], tmp_path: Path) -> None:
+def test_all_empty_masters_bootstrap_a_cluster(standings: tuple[PeerStatus, PeerStatus], tmp_path: Path) -> None:
     made = newcomer(tmp_path, "b", "c")
     for peer, standing in zip("bc", standings, strict=True):
         made.answered(peer, made.round, 0, standing, 1)
@@ -63,7 +63,7 @@ def test_masters_that_are_all_empty_found_a_cluster(standings: tuple[PeerStatus,
     assert Membership(tmp_path, "a", ("b", "c"), fsync=False).is_member
 
 
-def test_two_empty_masters_of_three_never_make_a_cluster_with_or_without_the_third(tmp_path: Path) -> None:
+def test_two_empty_masters_of_three_never_bootstrap(tmp_path: Path) -> None:
     made = newcomer(tmp_path, "b", "c")
     made.answered("b", made.round, 0, EMPTY, 1)
     assert not any((made.is_founder, made.may_follow))
@@ -85,7 +85,7 @@ def test_enough_members_are_needed(peer_count: int, members: int, follows: bool,
     assert not made.is_founder
 
 
-def test_it_is_a_member_when_it_holds_on_disk_what_the_leader_had(tmp_path: Path) -> None:
+def test_master_joins_once_the_leaders_log_is_on_its_disk(tmp_path: Path) -> None:
     made = newcomer(tmp_path, "b", "c")
     made.answered("b", made.round, 4, LEADER, 50)
     made.answered("c", made.round, 4, MEMBER, 45)
@@ -93,26 +93,26 @@ def test_it_is_a_member_when_it_holds_on_disk_what_the_leader_had(tmp_path: Path
     assert not made.is_caught_up(4, 49)
     made.matched = (4, 60)
     assert not made.is_caught_up(4, 49), "not yet on disk"
-    assert not made.is_caught_up(5, 60), "that leader is not the leader any more"
+    assert not made.is_caught_up(5, 60), "that leader has been deposed"
     assert made.is_caught_up(4, 50)
 
 
-def test_what_it_agreed_upon_with_a_leader_of_old_does_not_count(tmp_path: Path) -> None:
+def test_match_with_a_stale_leader_does_not_count(tmp_path: Path) -> None:
     made = newcomer(tmp_path, "b", "c")
     made.answered("b", made.round, 4, LEADER, 50)
     made.answered("c", made.round, 6, MEMBER, 70)
     made.matched = (4, 60)
-    assert not made.is_caught_up(4, 60), "c has promised term 6: the leader of term 4 is none"
+    assert not made.is_caught_up(4, 60), "c is in term 6, so the leader of term 4 is stale"
     made.answered("c", made.round, 6, LEADER, 70)
     made.matched = (6, 70)
     assert made.is_caught_up(6, 70)
 
 
-def test_a_master_alone_founds_its_cluster(tmp_path: Path) -> None:
+def test_single_master_bootstraps_its_cluster(tmp_path: Path) -> None:
     assert newcomer(tmp_path).is_founder
 
 
-def test_a_member_stays_one_and_asks_nobody(tmp_path: Path) -> None:
+def test_member_stays_a_member_and_sends_no_join_query(tmp_path: Path) -> None:
     write_marker(tmp_path, "a", fsync=True)
     made = Membership(tmp_path, "a", ("b", "c"), fsync=True)
     assert (made.is_member, made.may_follow, made.is_founder) == (True, True, False)
@@ -122,7 +122,7 @@ def test_a_member_stays_one_and_asks_nobody(tmp_path: Path) -> None:
 
 def test_a_member_without_its_journal_refuses_to_start(tmp_path: Path) -> None:
     write_marker(tmp_path, "a", fsync=False)
-    with pytest.raises(StorageCorrupt, match=r"there is none any more; replace this master as docs/operating\.md"):
+    with pytest.raises(StorageCorrupt, match=r"journal is missing; replace this master as docs/admin/operating\.md"):
         Membership(tmp_path, "a", ("b", "c"), fsync=False).check(has_journal=False)
 
 
@@ -130,32 +130,32 @@ def test_a_member_without_its_journal_refuses_to_start(tmp_path: Path) -> None:
     "content",
     [b"", b"rubbish", b'{"format":1,"master":"b"}', b'{"format":2,"master":"a"}', b'{"format":1,"master":"\xff"}'],
 )
-def test_a_marker_of_somebody_else_is_refused(content: bytes, tmp_path: Path) -> None:
+def test_marker_of_another_master_is_rejected(content: bytes, tmp_path: Path) -> None:
     (tmp_path / MARKER).write_bytes(content)
-    with pytest.raises(StorageCorrupt, match="does not say that this is master 'a'"):
+    with pytest.raises(StorageCorrupt, match="does not belong to master 'a'"):
         Membership(tmp_path, "a", ("b", "c"), fsync=False)
 
 
-# --- the age of the state
+# --- the staleness bound
 
 
-def test_the_age_counts_from_the_question_and_waits_for_the_log() -> None:
+def test_staleness_counts_from_the_query_once_the_log_is_applied() -> None:
     age = StateAge()
     assert age.staleness_s(10.0, 100) is None
-    assert age.question_due(10.0) == 1
-    assert age.question_due(10.0 + ASK_INTERVAL_S / 2) is None
+    assert age.query_due(10.0) == 1
+    assert age.query_due(10.0 + ASK_INTERVAL_S / 2) is None
     age.answered(1, 101)
     assert age.staleness_s(11.0, 100) is None, "entry 101 is not applied here yet"
     assert age.staleness_s(12.0, 101) == 2.0
-    assert age.staleness_s(20.0, 101) == 10.0, "it grows when nobody answers"
+    assert age.staleness_s(20.0, 101) == 10.0, "the bound grows without replies"
 
 
-def test_unasked_and_late_answers_make_nothing_younger() -> None:
+def test_unknown_and_late_replies_do_not_reduce_staleness() -> None:
     age = StateAge()
-    assert age.question_due(10.0) == 1
+    assert age.query_due(10.0) == 1
     age.answered(7, 1)
     assert age.staleness_s(11.0, 100) is None
-    assert age.question_due(12.0) == 2
+    assert age.query_due(12.0) == 2
     age.answered(2, 50)
     age.answered(1, 50)
     assert age.staleness_s(13.0, 50) == 1.0
@@ -164,9 +164,7 @@ def test_unasked_and_late_answers_make_nothing_younger() -> None:
 # --- copies
 
 
-def test_copies_of_all_masters_found_no_cluster_and_say_which_log_is_the_longest(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_copies_do_not_bootstrap_and_report_the_longest_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     made = newcomer(tmp_path, "b", "c")
     made.log_end = (3, 70)
     for now_s in (100.0, 120.0, 140.0):
@@ -176,17 +174,17 @@ def test_copies_of_all_masters_found_no_cluster_and_say_which_log_is_the_longest
         assert not any((made.is_founder, made.may_follow))
     told = [vars(record) for record in caplog.records if record.getMessage() == "only_copies"]
     assert told
-    assert "b has the longest log" in str(told[0]), "the later term counts before the length"
+    assert "b has the longest log" in str(told[0]), "the term takes precedence over the length"
 
 
-def test_an_empty_master_founds_no_cluster_beside_a_copy_with_a_log(tmp_path: Path) -> None:
+def test_empty_master_does_not_bootstrap_next_to_a_copy_with_a_log(tmp_path: Path) -> None:
     made = newcomer(tmp_path, "b", "c")
     made.answered("b", made.round, 0, BLANK, 1)
     made.answered("c", made.round, 0, EMPTY, 9, 1, has_log=True)
     assert not made.is_founder
 
 
-def test_a_master_that_left_is_no_member_after_a_restart(tmp_path: Path) -> None:
+def test_revoked_membership_survives_a_restart(tmp_path: Path) -> None:
     write_marker(tmp_path, "a", fsync=True)
     made = Membership(tmp_path, "a", ("b", "c"), fsync=True)
     made.leave()

@@ -1,5 +1,4 @@
-"""Does the Raft journal survive its own threads: none to be had, one that meets a bug, the end while a batch is on its
-way?"""
+"""Tests of the Raft journal's threads: failure to start one, a bug in the writer, and shutdown during a batch."""
 
 from __future__ import annotations
 
@@ -12,14 +11,14 @@ import pytest
 from dfs.errors import DfsError, InternalError
 from dfs.raft import journal as raft_journal
 from dfs.raft.journal import SPARE_THREAD, Journal
-from tests.support.raft.single import journal_folder
+from tests.support.raft.single import journal_directory
 
 SEGMENT = 16 * 1024
 WAIT_S = 20.0
 
 
 class Loop:
-    """Stands for the loop: what other threads post is run when the test says so."""
+    """A stand-in for the event loop, which runs posted callbacks when the test asks it to."""
 
     def __init__(self, journal: Journal) -> None:
         self.failures: list[DfsError] = []
@@ -33,9 +32,9 @@ class Loop:
             self._changed.notify_all()
 
     def wait(self) -> None:
-        """Return when something was posted."""
+        """Wait until a callback has been posted."""
         with self._changed:
-            assert self._changed.wait_for(lambda: self._posted, WAIT_S), "the journal's writer is silent"
+            assert self._changed.wait_for(lambda: self._posted, WAIT_S), "the writer thread timed out"
 
     def run(self) -> None:
         with self._changed:
@@ -46,14 +45,14 @@ class Loop:
 
 @pytest.fixture
 def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Journal]:
-    monkeypatch.setattr(raft_journal, "QUICK_S", 0.0)  # no disk is quick: a thread writes
+    monkeypatch.setattr(raft_journal, "INLINE_SYNC_S", 0.0)  # always use the writer thread
     opened = Journal(tmp_path / "log", name="m1", fsync=False, segment_size=SEGMENT)
     yield opened
     opened.close()
 
 
 def fill_segment(journal: Journal, loop: Loop) -> None:
-    """Let records become durable until the next ones need a new segment."""
+    """Write records until the next ones need a new segment."""
     for index in range(1, 17):
         journal.append(bytes(1000), index, 1)
         journal.flush()
@@ -61,9 +60,7 @@ def fill_segment(journal: Journal, loop: Loop) -> None:
         loop.run()
 
 
-def test_a_thread_that_cannot_be_started_costs_the_journal_nothing(
-    journal: Journal, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_journal_works_when_a_thread_cannot_be_started(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> None:
     loop, start = Loop(journal), threading.Thread.start
 
     def refused(thread: threading.Thread) -> None:
@@ -74,7 +71,7 @@ def test_a_thread_that_cannot_be_started_costs_the_journal_nothing(
     monkeypatch.setattr(threading.Thread, "start", refused)
     fill_segment(journal, loop)
     assert (journal.durable_index, loop.failures) == (16, [])
-    assert len([*journal.folder.glob("*.seg")]) > 1
+    assert len([*journal.directory.glob("*.seg")]) > 1
     monkeypatch.undo()
     journal.append(b"later", 17, 1)
     journal.flush()
@@ -83,9 +80,7 @@ def test_a_thread_that_cannot_be_started_costs_the_journal_nothing(
     assert journal.durable_index == 17
 
 
-def test_a_bug_in_the_writer_stops_the_master_and_is_no_silence_for_ever(
-    journal: Journal, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_bug_in_the_writer_thread_stops_the_master(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> None:
     loop = Loop(journal)
 
     def broken(_journal: Journal, _batch: object) -> None:
@@ -98,14 +93,14 @@ def test_a_bug_in_the_writer_stops_the_master_and_is_no_silence_for_ever(
     loop.run()
     assert [type(error) for error in loop.failures] == [InternalError]
     monkeypatch.undo()
-    journal._pace_s = -1.0
+    journal._sync_latency_s = -1.0
     journal.append(b"later", 2, 1)
     journal.flush()
-    assert journal.durable_index == 0, "nobody knows what of the batch is on the disk"
+    assert journal.durable_index == 0, "an unknown part of the batch is on disk"
 
 
 class SlowlyCleared(list[bytes]):
-    """The buffered records, as they are while one thread is taking them: joined, and not cleared yet."""
+    """A record buffer that pauses a thread after it has joined the records and before it clears them."""
 
     def __init__(self, records: list[bytes]) -> None:
         super().__init__(records)
@@ -117,13 +112,13 @@ class SlowlyCleared(list[bytes]):
         super().clear()
 
 
-def test_the_end_of_a_journal_writes_no_record_twice(journal: Journal) -> None:
-    """The loop stops the journal and lets another thread wait for its end, as a master does; a batch comes back."""
+def test_close_writes_no_record_twice(journal: Journal) -> None:
+    """A batch completes after the event loop has stopped the journal, while another thread is closing it."""
     loop = Loop(journal)
     journal.set_vote(1, None)
     journal.append(b"first", 1, 1)
     journal.flush()
-    loop.wait()  # the batch is on the disk, its word is on the way
+    loop.wait()  # the batch is on disk, and its completion is queued
     journal.append(b"second", 2, 1)
     records = journal._buffer = SlowlyCleared(journal._buffer)
     records.may_go_on.set()
@@ -132,15 +127,15 @@ def test_the_end_of_a_journal_writes_no_record_twice(journal: Journal) -> None:
     closer = threading.Thread(target=journal.close)
     closer.start()
     assert records.is_joined.wait(WAIT_S)
-    loop.run()  # its word comes
+    loop.run()  # deliver the completion
     records.may_go_on.set()
     closer.join(WAIT_S)
-    again = Journal(journal.folder, name="m1", fsync=False, segment_size=SEGMENT)
+    again = Journal(journal.directory, name="m1", fsync=False, segment_size=SEGMENT)
     assert [entry[0] for entry in again.entries] == [b"first", b"second"]
     again.close()
 
 
-def test_a_folder_of_journals_waits_for_what_they_still_prepare(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_directory_waits_for_preallocation(monkeypatch: pytest.MonkeyPatch) -> None:
     goes_on = threading.Event()
     fill = Journal._fill_spare
     prepared: list[str] = []
@@ -152,8 +147,8 @@ def test_a_folder_of_journals_waits_for_what_they_still_prepare(monkeypatch: pyt
         prepared.append(threading.current_thread().name)
 
     monkeypatch.setattr(Journal, "_fill_spare", late)
-    with journal_folder() as folder:
-        Journal(folder / "log", name="m1", fsync=False, segment_size=SEGMENT)
+    with journal_directory() as directory:
+        Journal(directory / "log", name="m1", fsync=False, segment_size=SEGMENT)
         threading.Timer(0.1, goes_on.set).start()
     assert SPARE_THREAD in prepared
-    assert not folder.exists()
+    assert not directory.exists()

@@ -1,8 +1,4 @@
-"""Is a connection between masters closed on the first byte that a master of this cluster did not send, in this order?
-
-Fault letters of the pysyncobj study: g1 (bytes interpreted before authentication), g2 (an identity taken over), g3 (no
-frame limit).
-"""
+"""Tests that a Raft link accepts only authenticated, intact and ordered data from a master of the same cluster."""
 
 from __future__ import annotations
 
@@ -61,7 +57,7 @@ def test_both_sides_know_each_other_after_the_handshake() -> None:
 
 @settings(max_examples=50, deadline=None)
 @given(bodies=st.lists(st.binary(max_size=300), max_size=5), size=st.integers(1, 50))
-def test_frames_arrive_whole_and_in_order_however_they_are_cut(bodies: list[bytes], size: int) -> None:
+def test_frames_arrive_in_order_however_they_are_split(bodies: list[bytes], size: int) -> None:
     dialer, acceptor = pair()
     connect(dialer, acceptor)
     stream = b"".join(dialer.seal(body) for body in bodies)
@@ -70,14 +66,14 @@ def test_frames_arrive_whole_and_in_order_however_they_are_cut(bodies: list[byte
     assert dialer.feed(acceptor.seal(b"back"))[0] == [b"back"]
 
 
-def test_fault_g2_another_key_is_found_out_by_the_dialer() -> None:
+def test_dialer_detects_a_wrong_key() -> None:
     dialer, acceptor = pair(other_key=b"o" * 32)
     _, challenge = acceptor.feed(dialer.start())
     with pytest.raises(AuthenticationFailed, match="compare the secret file"):
         dialer.feed(challenge)
 
 
-def test_fault_g2_a_dialer_without_the_key_is_refused() -> None:
+def test_dialer_without_the_key_is_refused() -> None:
     dialer, acceptor = pair()
     acceptor.feed(dialer.start())
     with pytest.raises(AuthenticationFailed):
@@ -88,7 +84,7 @@ def test_fault_g2_a_dialer_without_the_key_is_refused() -> None:
 @pytest.mark.parametrize(
     ("own", "wanted", "acceptor"), [("m9", "m1", "m1"), ("m2", "m3", "m1"), ("m1", "m1", "m1"), ("m2", "m1", "m3")]
 )
-def test_fault_g2_only_a_member_that_asks_for_this_master_is_let_in(own: str, wanted: str, acceptor: str) -> None:
+def test_only_a_member_that_dials_this_master_is_accepted(own: str, wanted: str, acceptor: str) -> None:
     dialer, other = pair(own=own, wanted=wanted, acceptor=acceptor)
     with pytest.raises(AuthenticationFailed, match="compare"):
         other.feed(dialer.start())
@@ -104,7 +100,7 @@ def test_a_recorded_handshake_cannot_be_replayed() -> None:
         again.feed(proof)
 
 
-def test_the_acceptors_proof_is_not_one_of_the_dialer() -> None:
+def test_acceptors_proof_is_not_valid_for_the_dialer() -> None:
     dialer, acceptor = pair()
     _, challenge = acceptor.feed(dialer.start())
     with pytest.raises(AuthenticationFailed):
@@ -122,7 +118,7 @@ def test_a_flipped_bit_in_a_frame_is_never_delivered(position: int, bit: int) ->
         bodies, _ = acceptor.feed(bytes(stream))
     except DfsError:
         return
-    assert bodies == []  # a longer size: the frame is not complete
+    assert bodies == []  # the flip increased the size field, so the frame is incomplete
 
 
 @pytest.mark.parametrize("wrong", ["replayed", "reordered", "reflected"])
@@ -136,20 +132,20 @@ def test_a_replayed_a_reordered_or_a_reflected_frame_is_refused(wrong: str) -> N
         receiver.feed(stream)
 
 
-def test_fault_g3_a_frame_over_the_limit_is_refused_by_its_size_alone() -> None:
+def test_frame_over_the_limit_is_refused_by_its_size_alone() -> None:
     dialer, acceptor = pair()
     connect(dialer, acceptor)
     with pytest.raises(FrameTooLarge, match=str(FRAME_SIZE_MAX)):
         acceptor.feed((FRAME_SIZE_MAX + 1).to_bytes(4, "little"))
 
 
-def test_fault_g1_foreign_bytes_are_refused_before_they_mean_anything() -> None:
+def test_foreign_bytes_are_rejected_before_decoding() -> None:
     _, acceptor = pair()
     with pytest.raises(ProtocolError, match="does not speak Raft"):
         acceptor.feed(b"\x80\x04K\x01.".ljust(500, b"x"))
 
 
-def test_another_version_is_told_apart_from_a_wrong_secret() -> None:
+def test_version_mismatch_is_distinguished_from_a_wrong_secret() -> None:
     dialer, acceptor = pair()
     hello = bytearray(dialer.start())
     hello[4] += 1
@@ -174,7 +170,7 @@ def test_messages_survive_the_codec() -> None:
 
 
 @given(body=st.binary(max_size=40))
-def test_a_body_that_is_no_message_is_a_protocol_error(body: bytes) -> None:
+def test_malformed_body_is_a_protocol_error(body: bytes) -> None:
     try:
         messages = decode_body(body)
     except ProtocolError:
@@ -182,8 +178,8 @@ def test_a_body_that_is_no_message_is_a_protocol_error(body: bytes) -> None:
     assert isinstance(messages, list)
 
 
-def test_a_dialer_outlives_what_nobody_expected(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when asyncio gets no thread to look a name up: nobody else would connect these two masters again."""
+def test_dialer_survives_an_unexpected_exception(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example, asyncio fails to start a resolver thread. Only this task connects these two masters."""
     monkeypatch.setattr(raft_transport, "REFUSED_RETRY_S", 0.0)
     faults: list[Exception] = [RuntimeError("can't start new thread")]
 
@@ -211,7 +207,7 @@ def test_a_dialer_outlives_what_nobody_expected(monkeypatch: pytest.MonkeyPatch)
     assert not faults
 
 
-def test_a_dialer_gives_each_address_of_a_name_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dialer_tries_each_address_of_a_host(monkeypatch: pytest.MonkeyPatch) -> None:
     places = tuple(Place(socket.AF_INET, socket.SOCK_STREAM, 6, (host, 0)) for host in ("192.0.2.1", "192.0.2.2"))
     monkeypatch.setattr(raft_transport, "NAMES", Names(lambda _host: places))
     dialled: list[str] = []
@@ -240,30 +236,30 @@ def test_a_dialer_gives_each_address_of_a_name_its_turn(monkeypatch: pytest.Monk
     assert dialled[:2] == ["192.0.2.1", "192.0.2.2"]
 
 
-def test_messages_of_newer_programs_are_skipped_and_all_others_heard() -> None:
+def test_unknown_message_types_are_skipped() -> None:
     newer = msgspec.msgpack.encode([99, 7, {"of": "tomorrow"}])
     longer = msgspec.msgpack.encode([12, 6, 2, "a further field"])
     body = join_bodies([encode_raft(Ping(5)), newer, longer])
     assert decode_body(body) == [Ping(5), Ping(6, 2)]
-    with pytest.raises(ProtocolError, match="cannot be read"):
+    with pytest.raises(ProtocolError, match="cannot decode"):
         decode_body(join_bodies([newer, msgspec.msgpack.encode([12, "no term"])]))
 
 
-def test_a_program_of_level_1_is_understood_and_understands_the_handshake() -> None:
-    """It sends 0 where newer ones say that they introduce themselves, and ignores what stands there."""
+def test_handshake_is_compatible_with_feature_level_1() -> None:
+    """Feature level 1 sends 0 in the features byte and ignores the peer's value."""
     dialer, acceptor = pair()
     hello = bytearray(dialer.start())
     assert hello[5] == INTRODUCES
     hello[5] = 0
     acceptor.feed(bytes(hello))
-    assert acceptor.manners == 0
+    assert acceptor.features == 0
     dialer, acceptor = pair()
     connect(dialer, acceptor)
-    assert (dialer.manners, acceptor.manners) == (INTRODUCES, INTRODUCES)
+    assert (dialer.features, acceptor.features) == (INTRODUCES, INTRODUCES)
 
 
 class Listener:
-    """What the transport tells of messages; refuses whoever introduces itself with the disk "old"."""
+    """A fake message filter that rejects any peer with the disk ID "old"."""
 
     term = durable = vote_sequence = 0
 
@@ -291,7 +287,7 @@ class Listener:
 
 
 @pytest.mark.parametrize("dialer", ["good", "refused"])
-def test_who_is_refused_learns_why_and_does_not_come_back_at_once(
+def test_rejected_peer_gets_the_reason_and_backs_off(
     dialer: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(raft_transport, "REFUSED_RETRY_S", 1000.0)

@@ -1,6 +1,6 @@
-"""Do the overrides of pysyncobj decide right, message by message? One node, no network, no clock to wait for.
+"""Tests of the message filter and the pysyncobj overrides, one message at a time on a single node.
 
-Each test names the fault letter of the pysyncobj study whose experiment it makes again.
+docs/internals/raft-simulation.md maps these tests to the library defects that they guard against.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ from dfs.raft.wire import (
     TakeOver,
     Vote,
 )
-from tests.support.raft.single import ELECTION_TIMEOUT_S, NOTHING, append, entries, entry, journal_folder
+from tests.support.raft.single import ELECTION_TIMEOUT_S, NOTHING, append, entries, entry, journal_directory
 from tests.support.raft.single import SingleNode as Node
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
-    with journal_folder() as name:
+def directory() -> Iterator[Path]:
+    with journal_directory() as name:
         yield name
 
 
 @pytest.fixture
-def node(folder: Path) -> Iterator[Node]:
-    node = Node(folder)
+def node(directory: Path) -> Iterator[Node]:
+    node = Node(directory)
     yield node
     node.close()
 
 
 def filled(node: Node, last: int = 10, commit: int = 1) -> Node:
-    """A follower of b in term 1 that holds entries up to `last`."""
+    """Make the node a follower of b in term 1, with entries up to `last`."""
     (reply,) = node.get("b", append(1, entries(2, last), previous_term=0, commit=commit))
     assert isinstance(reply, AppendReply)
     assert (reply.next_index, reply.is_success) == (last + 1, True)
@@ -59,8 +59,8 @@ def filled(node: Node, last: int = 10, commit: int = 1) -> Node:
     return node
 
 
-def piece_of(folder: Path, head: CheckpointHead, *, flip: int | None = None, term: int = 2) -> AppendPiece:
-    path = folder / "foreign.dfs"
+def piece_of(directory: Path, head: CheckpointHead, *, flip: int | None = None, term: int = 2) -> AppendPiece:
+    path = directory / "foreign.dfs"
     write_checkpoint(path, head, [b"state"], fsync=False)
     sender = CheckpointSender(path, head.index)
     piece = sender.next_piece()
@@ -79,7 +79,7 @@ def test_the_installed_library_is_the_one_the_overrides_are_written_for(monkeypa
         check_library()
 
 
-def test_fault_a_no_second_vote_in_a_term_after_a_restart(node: Node) -> None:
+def test_no_second_vote_in_a_term_after_a_restart(node: Node) -> None:
     ask = RequestVote(5, 100, 4, False)
     assert node.get("b", ask) == [Vote(5)]
     again = node.restart()
@@ -88,13 +88,13 @@ def test_fault_a_no_second_vote_in_a_term_after_a_restart(node: Node) -> None:
     assert again.get("c", RequestVote(6, 100, 4, False)) == [Vote(6)]
 
 
-def test_fault_a_a_vote_waits_for_the_disk(node: Node) -> None:
+def test_vote_is_sent_only_after_fsync(node: Node) -> None:
     before = node.journal.durable
     assert node.get("b", RequestVote(5, 100, 4, False)) == [Vote(5)]
     assert node.transport.needed[-1] > before == node.journal.durable
 
 
-def test_fault_c_a_resent_or_older_message_truncates_nothing(node: Node) -> None:
+def test_resent_or_older_message_truncates_nothing(node: Node) -> None:
     filled(node)
     (reply,) = node.get("b", append(1, entries(2, 5), previous_term=0))
     assert node.journal.last_index == 10
@@ -104,13 +104,13 @@ def test_fault_c_a_resent_or_older_message_truncates_nothing(node: Node) -> None
     assert node.journal.last_index == 10
 
 
-def test_fault_c_a_real_conflict_is_truncated(node: Node) -> None:
+def test_real_conflict_is_truncated(node: Node) -> None:
     filled(node)
     node.get("b", append(6, [entry(7, 3, b"new")], term=3))
     assert node.journal.entries[-1] == entry(7, 3, b"new")
 
 
-def test_fault_c_overwriting_a_committed_entry_stops_the_node(node: Node) -> None:
+def test_overwriting_a_committed_entry_stops_the_node(node: Node) -> None:
     filled(node, commit=8)
     assert node.engine.commit_index == 8
     node.get("b", append(6, [entry(7, 3, b"new")], term=3))
@@ -120,7 +120,7 @@ def test_fault_c_overwriting_a_committed_entry_stops_the_node(node: Node) -> Non
         node.engine.tick()
 
 
-def test_fault_d1_a_reply_beyond_the_own_log_counts_for_nothing(node: Node) -> None:
+def test_reply_beyond_the_leaders_log_is_ignored(node: Node) -> None:
     node.lead()
     outcome = node.propose(b"x")
     node.sync()
@@ -136,7 +136,7 @@ def test_fault_d1_a_reply_beyond_the_own_log_counts_for_nothing(node: Node) -> N
     assert outcome == [([1], 0)]
 
 
-def test_fault_d1_a_reply_of_an_older_term_counts_for_nothing(node: Node) -> None:
+def test_reply_from_an_older_term_is_ignored(node: Node) -> None:
     node.lead()
     outcome = node.propose(b"x")
     node.sync()
@@ -145,8 +145,8 @@ def test_fault_d1_a_reply_of_an_older_term_counts_for_nothing(node: Node) -> Non
     assert outcome == []
 
 
-def test_fault_d2_one_voter_counts_once(folder: Path) -> None:
-    node = Node(folder, peers=("b", "c", "d", "e"))
+def test_one_voter_counts_once(directory: Path) -> None:
+    node = Node(directory, peers=("b", "c", "d", "e"))
     node.engine.may_campaign = True
     node.engine.tick()
     node.filter.received("b", Vote(1))
@@ -156,7 +156,7 @@ def test_fault_d2_one_voter_counts_once(folder: Path) -> None:
     assert node.engine.role == LEADER
 
 
-def test_nothing_commits_before_it_is_on_the_own_disk(node: Node) -> None:
+def test_no_commit_before_the_leaders_own_fsync(node: Node) -> None:
     node.lead()
     outcome = node.propose(b"x")
     node.acknowledge("b")
@@ -168,7 +168,7 @@ def test_nothing_commits_before_it_is_on_the_own_disk(node: Node) -> None:
     assert outcome == [([1], 0)]
 
 
-def test_fault_e4_a_follower_never_forwards_a_command(node: Node) -> None:
+def test_follower_never_forwards_a_command(node: Node) -> None:
     filled(node)
     node.transport.sent.clear()
     node.engine.propose([b"x"], lambda _results, _reason: None)
@@ -176,7 +176,7 @@ def test_fault_e4_a_follower_never_forwards_a_command(node: Node) -> None:
     assert node.transport.sent == []
 
 
-def test_fault_e5_an_exception_in_apply_stops_the_node_after_one_attempt(node: Node) -> None:
+def test_exception_in_apply_stops_the_node_after_one_attempt(node: Node) -> None:
     node.lead()
     node.propose(b"poison")
     node.sync()
@@ -185,11 +185,11 @@ def test_fault_e5_an_exception_in_apply_stops_the_node_after_one_attempt(node: N
         with pytest.raises(EngineStopped):
             node.engine.tick()
     assert node.machine.attempts == 1
-    assert "a bug" in str(node.failures[0])
+    assert "report this bug" in str(node.failures[0])
     assert len(node.failures) == 1
 
 
-def test_fault_f1_a_live_leader_is_not_deposed_by_a_vote_request(node: Node) -> None:
+def test_live_leader_is_not_deposed_by_a_vote_request(node: Node) -> None:
     node.lead()
     term = node.journal.term
     assert node.get("c", RequestVote(10**6, 10**6, 10**6, False)) == []
@@ -197,7 +197,7 @@ def test_fault_f1_a_live_leader_is_not_deposed_by_a_vote_request(node: Node) -> 
     assert node.journal.term == term
 
 
-def test_fault_f1_a_follower_that_hears_its_leader_refuses_votes_and_prevotes(node: Node) -> None:
+def test_follower_with_an_active_leader_refuses_votes_and_prevotes(node: Node) -> None:
     filled(node)
     assert node.get("c", RequestVote(9, 100, 8, False)) == []
     assert node.journal.term == 1
@@ -205,7 +205,7 @@ def test_fault_f1_a_follower_that_hears_its_leader_refuses_votes_and_prevotes(no
     assert reply == PreVoteReply(1, 4, False)
 
 
-def test_fault_f1_without_a_won_prevote_there_is_no_election(node: Node) -> None:
+def test_no_election_without_a_successful_prevote(node: Node) -> None:
     node.engine.election_deadline_s = 0.0
     for _ in range(5):
         node.engine.tick()
@@ -215,13 +215,13 @@ def test_fault_f1_without_a_won_prevote_there_is_no_election(node: Node) -> None
 
 def test_a_prevote_changes_nothing_and_is_refused_to_a_shorter_log(node: Node) -> None:
     filled(node)
-    node.engine.heard_at_s -= 100
+    node.engine.leader_seen_at_s -= 100
     assert node.get("c", PreVote(1, 1, 2, 9, 1)) == [PreVoteReply(1, 1, False)]
     assert node.get("c", PreVote(1, 2, 2, 10, 1)) == [PreVoteReply(1, 2, True)]
     assert (node.journal.term, node.journal.vote) == (1, None)
 
 
-def test_a_leader_that_hands_over_may_be_replaced_at_once(node: Node) -> None:
+def test_leadership_transfer_bypasses_the_active_leader_check(node: Node) -> None:
     filled(node)
     node.filter.received("b", TakeOver(1))
     node.transport.sent.clear()
@@ -229,41 +229,41 @@ def test_a_leader_that_hands_over_may_be_replaced_at_once(node: Node) -> None:
     assert ("c", RequestVote(2, 10, 1, True)) in node.transport.sent
 
 
-def test_fault_f3_a_sender_of_an_older_term_is_told(node: Node) -> None:
+def test_stale_sender_gets_the_current_term(node: Node) -> None:
     node.get("b", RequestVote(5, 100, 4, False))
     assert node.get("c", append(1, [], term=3, previous_term=0)) == [StaleTerm(5)]
     assert node.get("c", RequestVote(4, 1, 0, False)) == [StaleTerm(5)]
     assert node.get("c", ReadRound(4, 1)) == [StaleTerm(5)]
 
 
-def test_a_leader_told_of_a_higher_term_steps_down_without_a_vote(node: Node) -> None:
+def test_leader_steps_down_on_a_higher_term_without_voting(node: Node) -> None:
     node.lead()
     node.filter.received("b", StaleTerm(77))
     assert node.engine.role == FOLLOWER
     assert (node.journal.term, node.journal.vote) == (77, None)
 
 
-def test_a_round_is_answered_in_the_same_term_only(node: Node) -> None:
+def test_read_round_is_answered_only_in_the_same_term(node: Node) -> None:
     filled(node)
     assert node.get("b", ReadRound(1, 8)) == [ReadRoundReply(1, 8)]
     assert node.get("b", ReadRound(2, 9)) == []
 
 
-def test_a_conflict_is_answered_a_whole_term_back(node: Node) -> None:
+def test_conflict_reply_goes_back_a_whole_term(node: Node) -> None:
     filled(node, commit=4)
     (reply,) = node.get("b", append(9, [entry(10, 3)], term=3, previous_term=2))
     assert isinstance(reply, AppendReply)
     assert (reply.next_index, reply.is_reset) == (5, True)
 
 
-def test_a_gap_is_answered_with_the_own_end(node: Node) -> None:
+def test_gap_reply_names_the_end_of_the_followers_log(node: Node) -> None:
     filled(node)
     (reply,) = node.get("b", append(50, [entry(51, 1)]))
     assert isinstance(reply, AppendReply)
     assert (reply.next_index, reply.is_reset) == (11, True)
 
 
-def test_acknowledgements_do_not_make_the_leader_send_again(node: Node) -> None:
+def test_acknowledgement_does_not_cause_retransmission(node: Node) -> None:
     node.lead()
     for _ in range(5):
         node.propose(b"x")
@@ -289,7 +289,7 @@ def test_a_second_reset_for_the_same_gap_is_not_streamed_twice(node: Node) -> No
     assert sum(counts) == node.journal.last_index - 2
 
 
-def test_fault_j8_a_large_command_is_sent_whole_and_unpickled(node: Node) -> None:
+def test_large_command_is_sent_whole_and_unpickled(node: Node) -> None:
     node.lead()
     node.propose(bytes(3 << 20))
     (sent,) = [sent for to, sent in node.transport.sent if to == "c" and isinstance(sent, Append) and sent.entries][-1:]
@@ -297,22 +297,22 @@ def test_fault_j8_a_large_command_is_sent_whole_and_unpickled(node: Node) -> Non
 
 
 def install(node: Node, piece: AppendPiece) -> list[AppendReply]:
-    """Receive the last piece and work until nothing is left to do; return the replies that ask or acknowledge."""
+    """Deliver the last piece and tick until idle; return the replies that acknowledge or reject."""
     node.get("b", piece)
     while node.engine.has_more_work:
         node.engine.tick()
     replies = [sent for to, sent in node.transport.sent if to == "b" and isinstance(sent, AppendReply)]
-    assert replies, "the leader hears that this master lives"
+    assert replies, "the leader gets a liveness reply"
     return [reply for reply in replies if reply.is_success or reply.is_reset]
 
 
-def test_fault_k1_a_piece_of_a_checkpoint_commits_nothing(node: Node) -> None:
+def test_checkpoint_piece_commits_nothing(node: Node) -> None:
     node.lead()
     outcome = node.propose(b"never committed")
     node.engine.adopt_term(2)
     committed = node.engine.commit_index
     sender_head = CheckpointHead((NOTHING, 499, 2), entry(500, 2))
-    piece = piece_of(node.folder, sender_head)
+    piece = piece_of(node.directory, sender_head)
     first = AppendPiece(piece.term, 1, 600, 500, 0, piece.data[:20], False)
     node.filter.received("b", first)
     node.engine.tick()
@@ -321,16 +321,16 @@ def test_fault_k1_a_piece_of_a_checkpoint_commits_nothing(node: Node) -> None:
     assert outcome == []
 
 
-def test_fault_k1_known_entries_commit_no_further_than_they_were_compared(node: Node) -> None:
+def test_commit_index_stops_at_the_last_compared_entry(node: Node) -> None:
     filled(node)
-    node.get("b", append(3, entries(4, 5), commit=10))  # of a leader that may have other entries from 6 on
+    node.get("b", append(3, entries(4, 5), commit=10))  # this leader may have different entries from 6 on
     assert node.engine.commit_index == 5
 
 
 def test_a_whole_checkpoint_replaces_state_and_log(node: Node) -> None:
     filled(node)
     head = CheckpointHead((NOTHING, 499, 2), entry(500, 2, b"last"))
-    (reply,) = install(node, piece_of(node.folder, head))
+    (reply,) = install(node, piece_of(node.directory, head))
     assert node.machine.commands == [b"state"]
     assert (reply.next_index, reply.is_success) == (501, True)
     again = node.restart()
@@ -338,60 +338,60 @@ def test_a_whole_checkpoint_replaces_state_and_log(node: Node) -> None:
     assert (again.engine.applied_index, again.journal.last_index) == (500, 500)
 
 
-def test_a_checkpoint_of_a_term_that_a_power_cut_made_the_journal_forget_is_lived_with(node: Node) -> None:
+def test_checkpoint_restores_a_term_lost_in_a_power_failure(node: Node) -> None:
     filled(node)
     node.sync()
-    node.close()  # what follows is not in the journal: the power fails before
-    draft = node.folder / "draft"
+    node.close()  # simulate a power loss: nothing after this reaches the journal
+    draft = node.directory / "draft"
     write_checkpoint(draft, CheckpointHead((NOTHING, 499, 2), entry(500, 3, b"last")), [b"state"], fsync=False)
     node.checkpoints.publish(draft, 500)
-    again = Node(node.folder)
+    again = Node(node.directory)
     assert (again.journal.term, again.journal.vote, again.journal.last_term) == (3, None, 3)
     once_more = again.restart()
     assert (once_more.journal.term, once_more.engine.applied_index) == (3, 500)
     once_more.close()
 
 
-def test_fault_h3_a_damaged_checkpoint_is_neither_loaded_nor_acknowledged(node: Node) -> None:
+def test_damaged_checkpoint_is_neither_loaded_nor_acknowledged(node: Node) -> None:
     filled(node, commit=10)
     before = list(node.machine.commands)
     head = CheckpointHead((NOTHING, 499, 2), entry(500, 2))
-    assert install(node, piece_of(node.folder, head, flip=60)) == []
+    assert install(node, piece_of(node.directory, head, flip=60)) == []
     assert node.machine.commands == before
     assert node.checkpoints.newest() is None
 
 
-def test_fault_h5_an_older_checkpoint_rolls_nothing_back(node: Node) -> None:
+def test_older_checkpoint_rolls_nothing_back(node: Node) -> None:
     filled(node, commit=10)
     before = list(node.machine.commands)
-    assert install(node, piece_of(node.folder, CheckpointHead((NOTHING, 4, 1), entry(5, 1)), term=1)) == []
+    assert install(node, piece_of(node.directory, CheckpointHead((NOTHING, 4, 1), entry(5, 1)), term=1)) == []
     assert node.machine.commands == before
     assert node.engine.applied_index == 10
 
 
-def test_fault_h5_a_checkpoint_older_than_the_log_rolls_nothing_back(node: Node) -> None:
-    install(node, piece_of(node.folder, CheckpointHead((NOTHING, 499, 2), entry(500, 2))))
+def test_checkpoint_older_than_the_log_rolls_nothing_back(node: Node) -> None:
+    install(node, piece_of(node.directory, CheckpointHead((NOTHING, 499, 2), entry(500, 2))))
     assert node.engine.applied_index == 500
-    assert install(node, piece_of(node.folder, CheckpointHead((NOTHING, 299, 2), entry(300, 2)))) == []
+    assert install(node, piece_of(node.directory, CheckpointHead((NOTHING, 299, 2), entry(300, 2)))) == []
     assert node.engine.applied_index == 500
     assert node.checkpoints.indexes() == [500]
 
 
-def test_a_leader_is_heard_while_its_checkpoint_is_installed_and_its_entries_wait(node: Node) -> None:
+def test_follower_replies_but_ignores_entries_during_an_installation(node: Node) -> None:
     filled(node, commit=10)
     before = list(node.machine.commands)
     head = CheckpointHead((NOTHING, 499, 2), entry(500, 2))
-    node.get("b", piece_of(node.folder, head))
+    node.get("b", piece_of(node.directory, head))
     assert node.engine.is_installing
-    node.engine.heard_at_s = heard_at_s = time.monotonic() - 100
+    node.engine.leader_seen_at_s = leader_seen_at_s = time.monotonic() - 100
     (reply,) = node.get("b", append(500, entries(501, 502, 2), term=2, previous_term=2, commit=502))
     assert isinstance(reply, AppendReply)
-    assert (reply.is_success, reply.is_reset) == (False, False), "neither acknowledged nor asked for again"
-    assert node.engine.heard_at_s > heard_at_s + 90
+    assert (reply.is_success, reply.is_reset) == (False, False), "neither acknowledged nor rejected"
+    assert node.engine.leader_seen_at_s > leader_seen_at_s + 90
     assert node.engine.leader_name == "b"
     assert node.get("c", PreVote(2, 1, 3, 900, 2)) == [PreVoteReply(2, 1, False)]
     assert node.machine.commands == before
-    assert node.checkpoints.newest() is None, "it gets its name only when it was proved"
+    assert node.checkpoints.newest() is None, "the file is published only after it is verified"
     while node.engine.has_more_work:
         node.engine.tick()
     node.sync()
@@ -401,34 +401,34 @@ def test_a_leader_is_heard_while_its_checkpoint_is_installed_and_its_entries_wai
     assert (reply.next_index, reply.is_success) == (503, True)
 
 
-def test_a_second_checkpoint_that_comes_during_an_installation_does_not_spoil_it(node: Node) -> None:
+def test_second_checkpoint_does_not_disturb_an_installation(node: Node) -> None:
     filled(node)
-    node.get("b", piece_of(node.folder, CheckpointHead((NOTHING, 499, 2), entry(500, 2))))
-    second = piece_of(node.folder, CheckpointHead((NOTHING, 599, 2), entry(600, 2)))
+    node.get("b", piece_of(node.directory, CheckpointHead((NOTHING, 499, 2), entry(500, 2))))
+    second = piece_of(node.directory, CheckpointHead((NOTHING, 599, 2), entry(600, 2)))
     (reply,) = install(node, second)
     assert (reply.next_index, node.checkpoints.indexes()) == (501, [500])
 
 
-def test_a_leader_lives_on_the_replies_of_the_only_follower_while_it_gets_a_checkpoint(
+def test_leader_stays_while_its_only_follower_receives_a_checkpoint(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.lead()
     term, began_s = node.journal.term, time.monotonic()
     now_s = began_s
     monkeypatch.setattr(library, "monotonicTime", lambda: now_s)
-    for turn in range(1, 21):  # ten times as long as a leader leads without a word from a majority
+    for turn in range(1, 21):  # ten times as long as a leader stays without replies from a quorum
         now_s = began_s + turn * ELECTION_TIMEOUT_S[1] / 2
         node.filter.received("c", AppendReply(term, turn, 2, False, False))
         node.engine.tick()
     assert node.engine.is_leader
-    assert node.engine.match_index("c") == node.journal.last_index, "nothing was taken for an acknowledgement or a wish"
+    assert node.engine.match_index("c") == node.journal.last_index, "liveness replies do not change the match index"
 
 
-def checkpointed(folder: Path, *at: int, last: int = 10) -> Node:
-    """A closed follower with a log up to `last` and a checkpoint at each index of `at`."""
-    node = filled(Node(folder), last=last, commit=last)
+def checkpointed(directory: Path, *at: int, last: int = 10) -> Node:
+    """Create and close a follower with a log up to `last` and a checkpoint at each index in `at`."""
+    node = filled(Node(directory), last=last, commit=last)
     for index in at:
-        draft = folder / "draft"
+        draft = directory / "draft"
         write_checkpoint(
             draft, CheckpointHead(entry(index - 1, 1), entry(index, 1)), node.machine.commands[: index - 1], fsync=False
         )
@@ -437,40 +437,38 @@ def checkpointed(folder: Path, *at: int, last: int = 10) -> Node:
     return node
 
 
-def test_fault_h1_a_damaged_checkpoint_refuses_the_start_and_says_the_way_out(folder: Path) -> None:
-    node = checkpointed(folder, 4, 8)
+def test_damaged_checkpoint_prevents_startup_with_advice(directory: Path) -> None:
+    node = checkpointed(directory, 4, 8)
     newest = node.checkpoints.path(8)
     data = bytearray(newest.read_bytes())
     data[len(data) // 2] ^= 1
     newest.write_bytes(data)
-    with pytest.raises(
-        StorageCorrupt, match=r"journal reaches back to the checkpoint before it .* move checkpoint-0*8"
-    ):
-        Node(folder)
-    newest.rename(folder / "moved away")
-    again = Node(folder)
+    with pytest.raises(StorageCorrupt, match=r"journal reaches back to the previous checkpoint .* move checkpoint-0*8"):
+        Node(directory)
+    newest.rename(directory / "moved away")
+    again = Node(directory)
     filled_again = again.get("b", append(10, [], commit=10))
     again.engine.tick()
     assert filled_again
     assert again.machine.commands == node.machine.commands
 
 
-def test_fault_h2_entries_after_the_checkpoint_are_kept(folder: Path) -> None:
-    checkpointed(folder, 6)
-    again = Node(folder)
+def test_entries_after_the_checkpoint_are_kept(directory: Path) -> None:
+    checkpointed(directory, 6)
+    again = Node(directory)
     assert again.journal.last_index == 10
     assert again.engine.applied_index == 6
     assert len(again.machine.commands) == 5
     again.close()
 
 
-def test_fault_h1_a_missing_checkpoint_refuses_the_start(folder: Path) -> None:
-    node = filled(Node(folder))
-    install(node, piece_of(folder, CheckpointHead((NOTHING, 499, 2), entry(500, 2))))
+def test_missing_checkpoint_prevents_startup(directory: Path) -> None:
+    node = filled(Node(directory))
+    install(node, piece_of(directory, CheckpointHead((NOTHING, 499, 2), entry(500, 2))))
     node.close()
     node.checkpoints.path(500).unlink()
     with pytest.raises(StorageCorrupt, match="checkpoint before it is missing"):
-        Node(folder)
+        Node(directory)
 
 
 @pytest.mark.parametrize(("name", "limit"), [("KEEP_ENTRIES", 3), ("KEEP_SIZE", 2500)])

@@ -1,4 +1,4 @@
-"""What may a master with an empty disk hear and say (fault l)? Message by message, one node, no network."""
+"""Tests of the messages that a master with an empty disk may handle and send, on a single node."""
 
 from __future__ import annotations
 
@@ -26,31 +26,31 @@ from dfs.raft.wire import (
 )
 from tests.support.raft.group import CommandList
 from tests.support.raft.single import SingleNode as Node
-from tests.support.raft.single import append, entries, journal_folder
+from tests.support.raft.single import append, entries, journal_directory
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
-    with journal_folder() as name:
+def directory() -> Iterator[Path]:
+    with journal_directory() as name:
         yield name
 
 
 @pytest.fixture
-def node(folder: Path) -> Iterator[Node]:
-    node = Node(folder)
+def node(directory: Path) -> Iterator[Node]:
+    node = Node(directory)
     yield node
     node.engine.stop()
 
 
-def newcomer(folder: Path) -> tuple[Node, Membership]:
-    membership = Membership(folder, "a", ("b", "c"), fsync=False)
-    node = Node(folder, membership=membership)
+def newcomer(directory: Path) -> tuple[Node, Membership]:
+    membership = Membership(directory, "a", ("b", "c"), fsync=False)
+    node = Node(directory, membership=membership)
     membership.round_due(100.0)
     return node, membership
 
 
-def test_fault_l_an_empty_master_hears_nothing_before_all_have_told_their_terms(folder: Path) -> None:
-    node, membership = newcomer(folder)
+def test_empty_master_ignores_raft_until_all_peers_report_their_terms(directory: Path) -> None:
+    node, membership = newcomer(directory)
     answers = [
         *node.get("b", append(1, entries(2, 5), previous_term=0)),
         *node.get("b", RequestVote(9, 9, 9, True)),
@@ -65,8 +65,8 @@ def test_fault_l_an_empty_master_hears_nothing_before_all_have_told_their_terms(
     node.engine.stop()
 
 
-def test_fault_l_it_takes_entries_then_but_none_of_a_leader_older_than_any_term_told(folder: Path) -> None:
-    node, membership = newcomer(folder)
+def test_joining_master_rejects_entries_from_a_stale_leader(directory: Path) -> None:
+    node, membership = newcomer(directory)
     node.get("b", JoinReply(5, membership.round, PeerStatus.LEADER, 5))
     node.get("c", JoinReply(6, membership.round, PeerStatus.MEMBER, 5))
     assert node.journal.term == 6
@@ -78,8 +78,8 @@ def test_fault_l_it_takes_entries_then_but_none_of_a_leader_older_than_any_term_
     node.engine.stop()
 
 
-def test_fault_l_it_votes_for_nobody_before_it_has_caught_up(folder: Path) -> None:
-    node, membership = newcomer(folder)
+def test_joining_master_does_not_vote_before_catching_up(directory: Path) -> None:
+    node, membership = newcomer(directory)
     node.get("b", JoinReply(5, membership.round, PeerStatus.LEADER, 4))
     node.get("c", JoinReply(5, membership.round, PeerStatus.MEMBER, 2))
     for message in (RequestVote(6, 9, 9, True), PreVote(6, 1, 7, 9, 9), TakeOver(5)):
@@ -94,37 +94,35 @@ def test_fault_l_it_votes_for_nobody_before_it_has_caught_up(folder: Path) -> No
     node.engine.stop()
 
 
-def test_fault_l_what_a_member_says_of_itself_is_what_it_is(node: Node) -> None:
+def test_join_reply_reports_the_masters_status(node: Node) -> None:
     assert node.get("b", JoinQuery(0, 3)) == [JoinReply(0, 3, PeerStatus.BLANK, 1)]
     node.lead()
     (answer,) = node.get("b", JoinQuery(0, 4))
     assert answer == JoinReply(node.journal.term, 4, PeerStatus.LEADER, node.journal.last_index, 1, has_log=True)
-    with pytest.raises(ProtocolError, match="standing 9 is unknown"):
+    with pytest.raises(ProtocolError, match="unknown peer status 9"):
         node.filter.received("b", JoinReply(1, 1, 9, 1))
     assert not node.failures
 
 
-def test_a_master_of_a_program_below_the_clusters_level_is_not_listened_to(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_master_below_the_cluster_feature_level_is_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     newer = Life(1, 1, "d", 1, True, LEVEL, {})
     assert node.filter.refusal("b", None) is None
     monkeypatch.setattr(CommandList, "level", LEVEL)
     refusal = node.filter.refusal("b", None)
     assert refusal is not None
-    assert "the program of master b knows 1: upgrade that master" in refusal[1]
+    assert "master b supports only 1: upgrade that master" in refusal[1]
     assert node.filter.refusal("b", newer) is None
     node.filter.link_made("b", newer)
     assert node.filter.levels == {"b": LEVEL}
 
 
-def test_a_disk_that_was_set_back_learns_it_and_is_no_member_any_more(folder: Path) -> None:
-    write_marker(folder, "a", fsync=False)
-    membership = Membership(folder, "a", ("b", "c"), fsync=False)
-    node = Node(folder, membership=membership)
+def test_rolled_back_master_loses_its_membership(directory: Path) -> None:
+    write_marker(directory, "a", fsync=False)
+    membership = Membership(directory, "a", ("b", "c"), fsync=False)
+    node = Node(directory, membership=membership)
     disk = node.identity.disk
     node.filter.received("b", Refused(5, Refusal.SET_BACK, "the disk of master a was set back to an earlier state"))
-    assert "forgotten what it told master b" in str(node.failures[0])
-    assert not Membership(folder, "a", ("b", "c"), fsync=False).is_member
+    assert "rolled back and has lost state that master b saw" in str(node.failures[0])
+    assert not Membership(directory, "a", ("b", "c"), fsync=False).is_member
     assert node.identity.disk != disk
     node.close()

@@ -1,4 +1,4 @@
-"""Is a question to the other masters answered when, and only when, a majority has answered that very question?"""
+"""Tests that a round succeeds exactly when a quorum has replied to that round."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dfs.raft.rounds import Round
 
 
 @pytest.mark.parametrize(("peers", "needed"), [(0, 0), (2, 1), (4, 2)])
-def test_a_majority_of_all_masters_is_needed_and_the_asker_is_one_of_them(peers: int, needed: int) -> None:
+def test_round_needs_a_quorum_including_the_sender(peers: int, needed: int) -> None:
     round_ = Round(peers)
     number = round_.begin()
     for peer in range(needed):
@@ -18,7 +18,7 @@ def test_a_majority_of_all_masters_is_needed_and_the_asker_is_one_of_them(peers:
     assert round_.answered == frozenset(f"m{peer}" for peer in range(needed))
 
 
-def test_an_answer_to_an_earlier_question_says_nothing_about_this_one() -> None:
+def test_reply_to_an_earlier_round_is_ignored() -> None:
     round_ = Round(2)
     earlier = round_.begin()
     number = round_.begin()
@@ -28,7 +28,7 @@ def test_an_answer_to_an_earlier_question_says_nothing_about_this_one() -> None:
     assert round_.take()
 
 
-def test_a_master_counts_once_and_a_question_is_answered_once() -> None:
+def test_peer_counts_once_and_a_round_succeeds_once() -> None:
     round_ = Round(4)
     number = round_.begin()
     round_.answer("m1", number)
@@ -39,7 +39,7 @@ def test_a_master_counts_once_and_a_question_is_answered_once() -> None:
     assert not round_.take()
 
 
-def test_what_comes_after_the_end_of_a_question_counts_no_more() -> None:
+def test_reply_after_the_end_of_a_round_is_ignored() -> None:
     round_ = Round(4)
     number = round_.begin()
     round_.answer("m1", number)

@@ -1,4 +1,4 @@
-"""Is a journal recognised as a copy, and the original never taken for one? Real files, whose handles count."""
+"""Tests that a copied journal is detected and an original is not, using real files and their file handles."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ import pytest
 from dfs.raft import journal as raft_journal
 from dfs.raft.journal import Journal, sync_files
 from dfs.raft.records import NOTES, handle_of, is_copy
-from tests.support.raft.single import journal_folder
+from tests.support.raft.single import journal_directory
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
-    with journal_folder("/var/tmp") as name:
+def directory() -> Iterator[Path]:
+    with journal_directory("/var/tmp") as name:
         if not handle_of(name):
             pytest.skip("the file system of /var/tmp has no file handles")
         yield name / "log"
 
 
-def write(folder: Path, lives: int = 1, count: int = 5) -> None:
+def write(directory: Path, lives: int = 1, count: int = 5) -> None:
     for _ in range(lives):
-        journal = Journal(folder, name="m1", fsync=False, segment_size=4096)
+        journal = Journal(directory, name="m1", fsync=False, segment_size=4096)
         journal.attach(lambda *_: None, lambda: None, lambda _error: None)
         for _ in range(count):
             journal.append(b"x" * 900, journal.last_index + 1, 1)
@@ -33,82 +33,82 @@ def write(folder: Path, lives: int = 1, count: int = 5) -> None:
         journal.close()
 
 
-def copy_back(folder: Path) -> None:
-    """What an operator does: `cp -a`, `rm -rf`, `cp -a`. The file system may use the inode numbers again."""
-    copy = folder.with_name("copy")
-    shutil.copytree(folder, copy)
-    shutil.rmtree(folder)
-    shutil.copytree(copy, folder)
+def copy_back(directory: Path) -> None:
+    """Copy, delete and copy back, as an operator would. The file system may reuse the inode numbers."""
+    copy = directory.with_name("copy")
+    shutil.copytree(directory, copy)
+    shutil.rmtree(directory)
+    shutil.copytree(copy, directory)
 
 
 @pytest.mark.parametrize("fsync", [True, False])
-def test_a_copied_journal_is_recognised_until_it_is_opened(fsync: bool, folder: Path) -> None:
-    write(folder, lives=2)
-    assert not is_copy(folder, fsync=fsync)
-    copy_back(folder)
-    assert is_copy(folder, fsync=fsync)
-    write(folder)
-    assert not is_copy(folder, fsync=fsync)
+def test_a_copied_journal_is_recognised_until_it_is_opened(fsync: bool, directory: Path) -> None:
+    write(directory, lives=2)
+    assert not is_copy(directory, fsync=fsync)
+    copy_back(directory)
+    assert is_copy(directory, fsync=fsync)
+    write(directory)
+    assert not is_copy(directory, fsync=fsync)
 
 
-def test_a_copy_is_on_the_disk_before_anybody_relies_on_it(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write(folder, lives=2)
-    copy_back(folder)
+def test_copy_is_fsynced_before_use(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(directory, lives=2)
+    copy_back(directory)
     synced: set[Path] = set()
     monkeypatch.setattr("os.fsync", lambda fd: synced.add(Path(f"/proc/self/fd/{fd}").readlink()))
-    sync_files(folder)
-    assert synced == {folder, *folder.iterdir()}
+    sync_files(directory)
+    assert synced == {directory, *directory.iterdir()}
 
 
-def test_a_folder_that_was_moved_is_the_original(folder: Path) -> None:
-    write(folder)
-    moved = folder.rename(folder.with_name("moved"))
+def test_moved_directory_is_not_a_copy(directory: Path) -> None:
+    write(directory)
+    moved = directory.rename(directory.with_name("moved"))
     assert not is_copy(moved, fsync=True)
 
 
-def test_a_newer_segment_from_a_copy_is_recognised_beside_older_originals(folder: Path) -> None:
-    write(folder, lives=2)
-    newest = max(folder.glob("*.seg"))
+def test_a_newer_segment_from_a_copy_is_recognised_beside_older_originals(directory: Path) -> None:
+    write(directory, lives=2)
+    newest = max(directory.glob("*.seg"))
     data = newest.read_bytes()
     newest.rename(newest.with_suffix(".old"))
     newest.write_bytes(data)
-    assert is_copy(folder, fsync=True)
+    assert is_copy(directory, fsync=True)
 
 
-def test_segments_of_a_program_that_notes_nothing_make_no_copy(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A master was rolled back to an older program, and is upgraded again."""
-    write(folder)
-    notes = (folder / NOTES).read_bytes()
+def test_segments_from_an_older_version_are_not_a_copy(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A master was downgraded to an older version and is upgraded again."""
+    write(directory)
+    notes = (directory / NOTES).read_bytes()
     with monkeypatch.context() as older:
         older.setattr(raft_journal, "NOTED", 0)
-        write(folder)
-    (folder / NOTES).write_bytes(notes)
-    assert not is_copy(folder, fsync=True)
-    copy_back(folder)
-    assert is_copy(folder, fsync=True)
+        write(directory)
+    (directory / NOTES).write_bytes(notes)
+    assert not is_copy(directory, fsync=True)
+    copy_back(directory)
+    assert is_copy(directory, fsync=True)
 
 
-def test_a_segment_is_noted_before_it_has_its_name(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a power cut between the two would make a copy of the original, and of all masters at once a standstill."""
-    write(folder)
-    replace, known = raft_journal.replace_file, set(folder.glob("*.seg"))
+def test_segment_handle_is_recorded_before_the_rename(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a power loss in between would make an original look like a copy, possibly on all masters."""
+    write(directory)
+    replace, known = raft_journal.replace_file, set(directory.glob("*.seg"))
     seen: list[bool] = []
 
     def note(path: Path, data: bytes, *, fsync: bool) -> None:
-        seen.append(set(folder.glob("*.seg")) == known)
+        seen.append(set(directory.glob("*.seg")) == known)
         replace(path, data, fsync=fsync)
 
     monkeypatch.setattr(raft_journal, "replace_file", note)
-    write(folder, count=1)
+    write(directory, count=1)
     assert seen == [True]
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]"])
-def test_notes_that_cannot_be_read_are_none(content: bytes, folder: Path) -> None:
-    write(folder)
-    (folder / NOTES).write_bytes(content)
-    assert not is_copy(folder, fsync=True)
+def test_unreadable_segment_notes_are_ignored(content: bytes, directory: Path) -> None:
+    write(directory)
+    (directory / NOTES).write_bytes(content)
+    assert not is_copy(directory, fsync=True)
 
 
-def test_no_journal_is_no_copy(tmp_path: Path) -> None:
+def test_missing_journal_is_not_a_copy(tmp_path: Path) -> None:
     assert not is_copy(tmp_path / "log", fsync=True)

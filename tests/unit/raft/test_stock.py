@@ -1,7 +1,7 @@
-"""Does the stock pysyncobj still have the faults that the hardening is for? The twins of test_raft_message_filter.py.
+"""Reproductions of the defects of stock pysyncobj that dfs works around; compare test_message_filter.py.
 
-Each test claims what a Raft must do and is expected to fail on the library as shipped. One that passes says
-that the library was mended: then the override may go. Messages are the library's own; there is no network and no clock.
+Each test asserts correct Raft behaviour and is expected to fail on the unmodified library. If one passes, the library
+has been fixed and the workaround can be removed. The tests use the library's own messages, without a network.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ pytestmark = [  # the library leaves files open
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
 ]
-fails_on_stock = pytest.mark.xfail(strict=False, reason="a fault of the stock library", raises=AssertionError)
+fails_on_stock = pytest.mark.xfail(strict=False, reason="a defect of the stock library", raises=AssertionError)
 
 
 def established(fact: bool) -> None:
-    """End a test that cannot even begin, which an expected failure must not hide."""
+    """Check a precondition, raising an error that the expected failure does not hide."""
     if not fact:
-        raise RuntimeError("the set-up of this test does not work any more")
+        raise RuntimeError("the setup of this test no longer works")
 
 
 class Recorder(Transport):  # type: ignore[misc]  # the library has no types
-    """Keeps what would be sent; all peers are connected."""
+    """A transport that records messages instead of sending them. All peers are connected."""
 
     def __init__(self) -> None:
         super().__init__(None, None, [])
@@ -51,15 +51,15 @@ class Recorder(Transport):  # type: ignore[misc]  # the library has no types
 
 
 class Counter(SyncObj):  # type: ignore[misc]  # likewise
-    """A replicated counter, one command of which raises."""
+    """A replicated counter with one command that raises."""
 
-    def __init__(self, folder: Path, peers: str = "bc", **options: Any) -> None:
+    def __init__(self, directory: Path, peers: str = "bc", **options: Any) -> None:
         self.count = self.attempts = 0
         self.recorder = Recorder()
         self.peers = {name: Node(name) for name in peers}
         conf = SyncObjConf(autoTick=False, dynamicMembershipChange=False, connectionTimeout=1e9, **options)
         super().__init__(Node("a"), list(self.peers.values()), conf, nodeClass=Node, transport=self.recorder)
-        del folder
+        del directory
         for node in self.peers.values():
             self.recorder._onNodeConnected(node)
 
@@ -74,7 +74,7 @@ class Counter(SyncObj):  # type: ignore[misc]  # likewise
         raise ValueError
 
     def get(self, peer: str, message: dict[str, Any]) -> list[dict[str, Any]]:
-        """Receive a message; return what is answered."""
+        """Deliver a message and return the replies."""
         self.recorder.sent.clear()
         self.recorder._onMessageReceived(self.peers[peer], message)
         return [sent for to, sent in self.recorder.sent if to == peer]
@@ -128,7 +128,7 @@ def ask_vote(term: int) -> dict[str, Any]:
 @pytest.fixture(autouse=True)
 def _collect() -> Iterator[None]:
     yield
-    gc.collect()  # the files that were left open, here and not in another test
+    gc.collect()  # close the leaked files here, not during another test
 
 
 @pytest.fixture
@@ -139,12 +139,12 @@ def node(tmp_path: Path) -> Iterator[Counter]:
 
 
 @fails_on_stock
-def test_fault_a_no_second_vote_after_a_power_cut_emptied_the_unsynced_file(tmp_path: Path) -> None:
+def test_no_second_vote_after_a_power_cut_emptied_the_unsynced_file(tmp_path: Path) -> None:
     journal = str(tmp_path / "journal")
     node = Counter(tmp_path, journalFile=journal)
     established(len(node.get("b", ask_vote(5))) == 1)
     node._doDestroy()
-    (tmp_path / "journal.meta").write_bytes(b"")  # what an unsynced file and rename leave
+    (tmp_path / "journal.meta").write_bytes(b"")  # the result of a rename without fsync after a power loss
     again = Counter(tmp_path, journalFile=journal)
     try:
         assert again.get("c", ask_vote(5)) == []
@@ -153,7 +153,7 @@ def test_fault_a_no_second_vote_after_a_power_cut_emptied_the_unsynced_file(tmp_
 
 
 @fails_on_stock
-def test_fault_b4_a_flipped_byte_of_the_journal_is_refused(tmp_path: Path) -> None:
+def test_flipped_byte_of_the_journal_is_refused(tmp_path: Path) -> None:
     journal = tmp_path / "journal"
     node = Counter(tmp_path, journalFile=str(journal))
     entry = (REGULAR + pickle.dumps(("a mark that can be found",)), 2, 1)
@@ -169,7 +169,7 @@ def test_fault_b4_a_flipped_byte_of_the_journal_is_refused(tmp_path: Path) -> No
 
 
 @fails_on_stock
-def test_fault_c_a_resent_or_older_message_truncates_nothing(node: Counter) -> None:
+def test_resent_or_older_message_truncates_nothing(node: Counter) -> None:
     node.get("b", append(1, 9, previous_term=0))
     established(node.last_index == 10)
     node.get("b", append(1, 4, previous_term=0))
@@ -177,7 +177,7 @@ def test_fault_c_a_resent_or_older_message_truncates_nothing(node: Counter) -> N
 
 
 @fails_on_stock
-def test_fault_c_a_heartbeat_truncates_nothing(node: Counter) -> None:
+def test_heartbeat_truncates_nothing(node: Counter) -> None:
     node.get("b", append(1, 9, previous_term=0))
     established(node.last_index == 10)
     node.get("b", append(3, 0))
@@ -185,7 +185,7 @@ def test_fault_c_a_heartbeat_truncates_nothing(node: Counter) -> None:
 
 
 @fails_on_stock
-def test_fault_d1_a_reply_beyond_the_own_log_counts_for_nothing(node: Counter) -> None:
+def test_reply_beyond_the_leaders_log_is_ignored(node: Counter) -> None:
     node.lead()
     node.get("b", reply(999))
     node.add()
@@ -195,7 +195,7 @@ def test_fault_d1_a_reply_beyond_the_own_log_counts_for_nothing(node: Counter) -
 
 
 @fails_on_stock
-def test_fault_d2_one_voter_counts_once(tmp_path: Path) -> None:
+def test_one_voter_counts_once(tmp_path: Path) -> None:
     node = Counter(tmp_path, peers="bcde")
     node._SyncObj__raftElectionDeadline = 0
     node._onTick(0)
@@ -208,7 +208,7 @@ def test_fault_d2_one_voter_counts_once(tmp_path: Path) -> None:
 
 
 @fails_on_stock
-def test_fault_e5_an_exception_in_apply_is_not_tried_for_ever(node: Counter) -> None:
+def test_exception_in_apply_is_not_retried_forever(node: Counter) -> None:
     node.lead()
     node.poison()
     node._onTick(0)
@@ -220,7 +220,7 @@ def test_fault_e5_an_exception_in_apply_is_not_tried_for_ever(node: Counter) -> 
 
 
 @fails_on_stock
-def test_fault_e6_an_exception_in_a_callback_applies_nothing_twice(node: Counter) -> None:
+def test_exception_in_a_callback_applies_nothing_twice(node: Counter) -> None:
     node.lead()
     node.add(callback=lambda _result, _reason: 1 // 0)
     node._onTick(0)
@@ -232,20 +232,20 @@ def test_fault_e6_an_exception_in_a_callback_applies_nothing_twice(node: Counter
 
 
 @fails_on_stock
-def test_fault_f1_a_live_leader_is_not_deposed_by_a_vote_request(node: Counter) -> None:
+def test_live_leader_is_not_deposed_by_a_vote_request(node: Counter) -> None:
     node.lead()
     node.get("c", ask_vote(10**6))
     assert node._isLeader()
 
 
 @fails_on_stock
-def test_fault_f3_a_sender_of_an_older_term_is_told(node: Counter) -> None:
+def test_stale_sender_gets_the_current_term(node: Counter) -> None:
     node.get("b", ask_vote(5))
     assert node.get("c", append(1, 0, term=3, previous_term=0)) != []
 
 
 @fails_on_stock
-def test_fault_h1_a_damaged_dump_does_not_start_empty(tmp_path: Path) -> None:
+def test_damaged_dump_does_not_start_empty(tmp_path: Path) -> None:
     dump = tmp_path / "dump"
     dump.write_bytes(b"not a dump at all")
     refused = False
@@ -253,13 +253,13 @@ def test_fault_h1_a_damaged_dump_does_not_start_empty(tmp_path: Path) -> None:
         node = Counter(tmp_path, fullDumpFile=str(dump), journalFile=str(tmp_path / "journal"))
         node._onTick(0)
         node._doDestroy()
-    except Exception:  # noqa: BLE001 - whatever it is, it would be a refusal
+    except Exception:  # noqa: BLE001 - any exception counts as a refusal
         refused = True
     assert refused
 
 
 @fails_on_stock
-def test_fault_k1_a_piece_of_a_snapshot_commits_nothing(tmp_path: Path) -> None:
+def test_snapshot_piece_commits_nothing(tmp_path: Path) -> None:
     node = Counter(tmp_path, fullDumpFile=str(tmp_path / "dump"))
     node.lead()
     outcomes: list[Any] = []

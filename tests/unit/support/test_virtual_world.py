@@ -1,4 +1,4 @@
-"""Do the virtual loop, disk and network behave like the bad days of real ones?"""
+"""Tests that the virtual loop, disk and network reproduce the failure modes of real ones."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from tests.support.raft.world import RAFT_PORT, _InstantThread, _NetLoop
 
 
 def make_loop() -> VirtualLoop:
-    return VirtualLoop()  # type: ignore[abstract]  # what is not there is not used
+    return VirtualLoop()  # type: ignore[abstract]  # the missing methods are unused
 
 
-def test_waiting_costs_no_time_and_happens_in_order() -> None:
+def test_sleeps_take_no_real_time_and_end_in_order() -> None:
     loop, seen = make_loop(), []
 
     async def wait(seconds: float) -> None:
@@ -86,13 +86,13 @@ def test_machines_have_their_own_clocks() -> None:
     assert late.monotonic() == pytest.approx(607)
 
 
-def test_run_that_waits_for_nothing_is_told() -> None:
+def test_deadlock_is_reported() -> None:
     loop = make_loop()
 
     async def wait_for_ever() -> None:
         await loop.create_future()
 
-    with pytest.raises(AssertionError, match="nothing will ever happen"):
+    with pytest.raises(AssertionError, match="deadlock"):
         loop.run(wait_for_ever())
     loop.close()
 
@@ -182,7 +182,7 @@ def test_full_disk_refuses_growth_but_not_rewriting() -> None:
         write(system, path, b"more", sync=True, offset=4)
 
 
-def test_files_that_are_put_back_have_their_bytes_and_other_handles() -> None:
+def test_restored_files_keep_their_content_and_get_new_handles() -> None:
     disk, system, path = make_disk()
     write(system, path, b"before", sync=True)
     files, handle = disk.copy_files(), system.file_handle(path)
@@ -196,30 +196,30 @@ def test_files_that_are_put_back_have_their_bytes_and_other_handles() -> None:
     assert not (disk.root() / "renamed").exists()
 
 
-def test_journal_writes_again_what_a_failed_sync_left_in_memory_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel reports a failed sync once, keeps the page and calls it clean: a later sync proves nothing."""
-    for seed in range(20):  # a kernel that forgets, and one that keeps
+def test_journal_rewrites_what_a_failed_fsync_left_in_the_page_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel reports a failed fsync once and marks the page clean, so a later fsync proves nothing."""
+    for seed in range(20):  # covers both a kernel that drops the page and one that keeps it
         disk, system, _ = make_disk(seed)
         monkeypatch.setattr(raft_journal, "os", system)
         monkeypatch.setattr(records, "file_handle", system.file_handle)
         monkeypatch.setattr(raft_journal, "threading", SimpleNamespace(Thread=_InstantThread, Lock=threading.Lock))
-        folder: Any = disk.root() / "log"
-        journal = Journal(folder, name="m1", segment_size=8192)
+        directory: Any = disk.root() / "log"
+        journal = Journal(directory, name="m1", segment_size=8192)
         journal.set_vote(1, None)
         journal.append(b"command", 1, 1)
         disk.fails_next_sync = True
         with pytest.raises(OSError, match="Input/output"):
             journal._write_batch(journal._take_buffer())
-        believed = Journal(folder, name="m1", segment_size=8192).entries
+        believed = Journal(directory, name="m1", segment_size=8192).entries
         disk.lose_power()
-        assert Journal(folder, name="m1", segment_size=8192).entries == believed
+        assert Journal(directory, name="m1", segment_size=8192).entries == believed
 
 
 # --- the network
 
 
 class Peer(asyncio.Protocol):
-    """Notes what it hears."""
+    """A protocol that records the data it receives."""
 
     def __init__(self) -> None:
         self.heard = b""
@@ -244,7 +244,7 @@ class Pair:
     """Two connected machines."""
 
     def __init__(self) -> None:
-        self.loop = _NetLoop()  # type: ignore[abstract]  # what is not there is not used
+        self.loop = _NetLoop()  # type: ignore[abstract]  # the missing methods are unused
         self.net = self.loop.net = VirtualNet(self.loop, random.Random(1), delay_s=0.01)
         self.net.name_host("10.0.0.1", "m1")
         self.machines = [Machine(self.loop, name) for name in ("m1", "m2")]

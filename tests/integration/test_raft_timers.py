@@ -1,4 +1,4 @@
-"""Does a master go on with what its timers are for, whatever else it is busy with?"""
+"""Tests that a node's timers keep working while it is busy or after an error."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from dfs.raft.journal import Journal
 from tests.support.raft.group import RaftGroup, run_group, wait_until
 
 
-def test_a_master_alone_writes_its_checkpoint_though_its_disk_is_always_at_work(
+def test_single_master_writes_a_checkpoint_while_its_disk_is_busy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Journal, "is_quick", False)
+    monkeypatch.setattr(Journal, "is_disk_fast", False)
 
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         _, log = await group.leader()
         assert await log.propose(b"first", 60) == 1
         node = log.node
-        with node.journal._disk:  # its writer waits for that
+        with node.journal._disk:  # blocks the writer thread
             change = asyncio.ensure_future(log.propose(b"second", 60))
-            await wait_until(lambda: node.journal.durable < node.journal.sequence, "the disk is at work")
+            await wait_until(lambda: node.journal.durable < node.journal.sequence, "a write is pending")
             assert node._timer is not None
-            node._timer.cancel()  # else the next look would hide that this one is forgotten
+            node._timer.cancel()  # otherwise the next timer would hide a lost checkpoint request
             log.checkpoint()
-            await asyncio.sleep(0.01)
+            await wait_until(lambda: not node.is_turn_scheduled, "the turn has run")
         assert await change == 2
         assert node.engine.checkpoint_index > 0
 
     run_group(scenario, size=1)
 
 
-def test_a_leader_that_lost_its_place_beside_a_slow_follower_can_be_elected_again() -> None:
+def test_deposed_leader_with_a_paused_follower_can_be_reelected() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         assert await group.propose(b"first") == 1
@@ -45,8 +45,8 @@ def test_a_leader_that_lost_its_place_beside_a_slow_follower_can_be_elected_agai
         transport.__dict__["backlog"] = lambda _peer: BACKLOG_HIGH + 1
         engine._pause(other)
         change = asyncio.ensure_future(log.propose(b"only here", 60))
-        await wait_until(lambda: engine.journal.last_index > group.logs[other].node.journal.last_index, "it is ahead")
-        engine.adopt_term(engine.journal.term + 1)  # as when somebody with a higher term comes back
+        await wait_until(lambda: engine.journal.last_index > group.logs[other].node.journal.last_index, "the append")
+        engine.adopt_term(engine.journal.term + 1)  # as if a master with a higher term had reconnected
         with pytest.raises(OutcomeUnknown):
             await change
         del transport.__dict__["backlog"]
@@ -55,7 +55,7 @@ def test_a_leader_that_lost_its_place_beside_a_slow_follower_can_be_elected_agai
     run_group(scenario, size=2)
 
 
-def test_an_error_at_a_look_at_the_timers_is_not_the_last_look() -> None:
+def test_timers_continue_after_an_exception() -> None:
     async def scenario(group: RaftGroup) -> None:
         await group.start()
         _, log = await group.leader()
@@ -67,7 +67,7 @@ def test_an_error_at_a_look_at_the_timers_is_not_the_last_look() -> None:
 
         asyncio.get_running_loop().set_exception_handler(lambda *_: None)
         log.__dict__["timers_due"] = fail
-        await wait_until(lambda: len(looks) > 1, "it looks again")
+        await wait_until(lambda: len(looks) > 1, "the timers run again")
         del log.__dict__["timers_due"]
         assert await log.propose(b"x", 60) == 1
 

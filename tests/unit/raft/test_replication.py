@@ -1,4 +1,4 @@
-"""Do the short ways of an ordinary change decide what the library would, and who gets an entry first?"""
+"""Tests of the commit rule and of quorum-first replication."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ import pytest
 from pysyncobj.config import SERIALIZER_STATE
 
 from dfs.raft import library_storage
-from dfs.raft.journal import QUICK_S
+from dfs.raft.journal import INLINE_SYNC_S
 from dfs.raft.wire import Append, ReadRound, Vote
-from tests.support.raft.single import SingleNode, append, entries, journal_folder
+from tests.support.raft.single import SingleNode, append, entries, journal_directory
 
 
 @pytest.fixture
 def node() -> Iterator[SingleNode]:
-    with journal_folder() as folder:
-        node = SingleNode(folder)
+    with journal_directory() as directory:
+        node = SingleNode(directory)
         yield node
         node.close()
 
 
 def sent_entries(node: SingleNode) -> list[str]:
-    """Return who was sent entries since the last look."""
+    """Return the peers that were sent entries since the last call."""
     peers = [peer for peer, message in node.transport.sent if isinstance(message, Append) and message.entries]
     node.transport.sent.clear()
     return peers
 
 
 def change(node: SingleNode) -> list[str]:
-    """Propose a change; return who gets it at once."""
+    """Propose a change and return the peers that are sent it immediately."""
     node.engine.propose([b"x"], lambda _results, _reason: None)
     node.engine.tick()
     sent_entries(node)
@@ -37,8 +37,8 @@ def change(node: SingleNode) -> list[str]:
     return sent_entries(node)
 
 
-def test_an_entry_of_an_older_term_is_committed_only_by_one_of_the_own_term(node: SingleNode) -> None:
-    """Raft, figure 8: that a majority holds it does not keep a later leader from replacing it."""
+def test_entry_from_an_older_term_commits_only_with_a_current_term_entry(node: SingleNode) -> None:
+    """Figure 8 of the Raft paper: a later leader can replace such an entry even though a majority holds it."""
     node.get("b", append(1, entries(2, 3), previous_term=0))
     node.engine.may_campaign = True
     node.engine.tick()
@@ -53,8 +53,9 @@ def test_an_entry_of_an_older_term_is_committed_only_by_one_of_the_own_term(node
     assert (node.engine.commit_index, node.engine.applied_index) == (4, 4)
 
 
-def test_a_change_goes_to_the_promptest_follower_and_to_the_other_with_many(node: SingleNode) -> None:
+def test_change_goes_to_the_fastest_follower_first(node: SingleNode) -> None:
     node.lead()
+    node.engine._SyncObj__newAppendEntriesTime = float("inf")  # no heartbeat, however slow the machine is
     (prompt,) = change(node)
     assert change(node) == [prompt]
     (other,) = {"b", "c"} - {prompt}
@@ -62,22 +63,31 @@ def test_a_change_goes_to_the_promptest_follower_and_to_the_other_with_many(node
     assert sent_entries(node) == [other]
     node.sync()
     node.acknowledge(other)
-    assert change(node) == [other], "it was the first to acknowledge what both had been sent"
+    assert change(node) == [other], "it was the first to acknowledge"
     node.engine.replicate()
     node.acknowledge(prompt)
     node.acknowledge(other)
-    assert change(node) == [other], "nobody was quicker"
+    assert change(node) == [other], "a tie keeps the previous choice"
 
 
-def test_a_change_goes_to_whoever_is_connected(node: SingleNode) -> None:
+def test_change_goes_to_a_connected_follower(node: SingleNode) -> None:
     node.lead()
+    node.engine._SyncObj__newAppendEntriesTime = float("inf")  # no heartbeat, however slow the machine is
     (prompt,) = change(node)
     (other,) = {"b", "c"} - {prompt}
     node.engine.peer_lost(prompt)
     assert change(node) == [other]
 
 
-def test_a_turn_does_more_while_somebody_lacks_what_it_was_sent(node: SingleNode) -> None:
+def test_quorum_first_sends_do_not_postpone_the_heartbeat(node: SingleNode) -> None:
+    """The library restarts its heartbeat timer on every send, which would starve the other follower."""
+    node.lead()
+    node.engine._SyncObj__newAppendEntriesTime = heartbeat_at_s = float("inf")
+    assert len(change(node)) == 1
+    assert node.engine._SyncObj__newAppendEntriesTime == heartbeat_at_s
+
+
+def test_reconnected_follower_forces_a_full_turn(node: SingleNode) -> None:
     node.lead()
     node.engine.replicate()
     assert not node.engine.needs_full_turn
@@ -86,16 +96,16 @@ def test_a_turn_does_more_while_somebody_lacks_what_it_was_sent(node: SingleNode
     assert node.engine.needs_full_turn
 
 
-def test_where_somebody_reads_no_sync_holds_up_the_loop_for_long(node: SingleNode) -> None:
+def test_reads_lower_the_limit_for_inline_syncs(node: SingleNode) -> None:
     node.get("b", append(1, entries(2, 3), previous_term=0))
-    node.journal._pace_s = 10 * QUICK_S
-    node.journal.patience_s = 20 * QUICK_S
-    assert node.journal.is_quick
+    node.journal._sync_latency_s = 10 * INLINE_SYNC_S
+    node.journal.inline_sync_s = 20 * INLINE_SYNC_S
+    assert node.journal.is_disk_fast
     node.get("b", ReadRound(1, 1))
-    assert not node.journal.is_quick
+    assert not node.journal.is_disk_fast
 
 
-def test_states_of_a_checkpoint_have_the_numbers_of_the_library() -> None:
+def test_serializer_states_match_the_library() -> None:
     states = SERIALIZER_STATE.NOT_SERIALIZING, SERIALIZER_STATE.SERIALIZING
     states += SERIALIZER_STATE.SUCCESS, SERIALIZER_STATE.FAILED
     assert states == (library_storage.IDLE, library_storage.WRITING, library_storage.WRITTEN, library_storage.FAILED)
