@@ -1,1 +1,1 @@
-"""The chunk server: it keeps replicas of chunks on local disks and moves their bytes."""
+"""The chunk server: stores chunk replicas on local disks and serves reads and writes."""

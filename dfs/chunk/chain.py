@@ -1,11 +1,12 @@
-"""One chunk on its way through this server: from the upstream connection into the store and onward down the chain.
+"""Pipelined chunk writes: receive a chunk from upstream, store it and forward it down the replication chain.
 
-Source: GFS (SOSP 2003) section 3.2, data flow: each server forwards while it receives. Differs: the chain also carries
-the commit; each server acknowledges only when itself and all after it have the chunk on disk. Every piece is sent on
-before it is verified here (cut-through); the next server verifies for itself.
+The data flow follows GFS (SOSP 2003) section 3.2: each server forwards while it receives. Unlike in GFS, the chain also
+carries the commit: a server acknowledges only when it and all downstream servers have the chunk on disk. Each piece is
+forwarded before it is verified locally (cut-through), because the next server verifies it too.
 
-A chain of n servers divides the writer's patience: with k servers after this one, this one waits for them k/(k+1) of
-it. So the server next to a silent one gives up first and names it, and its word arrives in time.
+The writer's timeout is divided along the chain: a server with k downstream servers waits k/(k+1) of its own timeout for
+them. The server just before an unresponsive one therefore times out first, and its error, which names the failed
+server, reaches the writer in time.
 """
 
 from __future__ import annotations
@@ -31,35 +32,35 @@ from dfs.net.blocking import Channel, Received, expect
 from dfs.net.parts import ReplicaReport
 
 WRITE_PIECE_SIZE_MAX = 4 * 1024 * 1024  # bytes of payload in one WriteData
-PATIENCE_MAX_S = 60.0  # longest wait for the rest of the chain, whatever the writer says
-STALL_MAX_S = 60.0  # longest wait for a silent writer: a stream is a scarce thing
-STALL_STEP_S = 2.0  # less of it for each server behind this one: who is nearer to the writer speaks first
-WATCH_S = 0.1  # how late a refusal of the rest of the chain may be noticed while the writer is silent
-REFUSAL_TIMEOUT_S = 5.0  # for the whole of a refusal whose first bytes are here
+DOWNSTREAM_TIMEOUT_MAX_S = 60.0  # upper bound on the wait for downstream servers, regardless of the writer's timeout
+STALL_MAX_S = 60.0  # idle timeout for a stalled writer, which occupies one of a limited number of streams
+STALL_STEP_S = 2.0  # subtracted per downstream server, so that the server nearest the writer times out first
+DOWNSTREAM_POLL_S = 0.1  # interval for polling downstream for errors while the writer is idle
+REPLY_READ_TIMEOUT_S = 5.0  # timeout for reading a downstream reply whose first bytes have arrived
 
-Opening = m.WriteChunk | m.StoreChunk
+WriteRequest = m.WriteChunk | m.StoreChunk
 
 log = get_logger(__name__)
 
 
 class Upstream:
-    """The connection that a chunk comes from. It counts what is unread, so that a refused chunk can be skipped."""
+    """The connection a chunk arrives on. Tracks unread payload bytes so that a rejected chunk can be skipped."""
 
     def __init__(self, channel: Channel, opening: Received) -> None:
         self.is_lost = False
-        self.size = 0  # bytes of the chunk that came
-        self.patience_s = _patience_s(opening)
+        self.size = 0  # bytes of the chunk received so far
+        self.timeout_s = _sender_timeout_s(opening)
         self.stall_s = STALL_MAX_S
         self.peer = channel.address
-        self.unread = opening.payload_size  # bytes of the latest message's payload that were not taken yet
+        self.unread = opening.payload_size  # payload bytes of the current message not yet read
         self._channel = channel
 
-    def next(self, onward: Onward | None) -> Received:
-        """Return the next message of the stream; raise as soon as the rest of the chain refuses the chunk."""
+    def next(self, downstream: Downstream | None) -> Received:
+        """Return the next message of the stream; raise as soon as a downstream server rejects the chunk."""
         stalled = Deadline.after(self.stall_s)
-        if onward is not None:
-            while not self._channel.wait_readable(stalled.no_later_than(WATCH_S)) and not stalled.has_passed:
-                onward.check()
+        if downstream is not None:
+            while not self._channel.wait_readable(stalled.no_later_than(DOWNSTREAM_POLL_S)) and not stalled.has_passed:
+                downstream.check()
         return self._receive(stalled)
 
     def _receive(self, deadline: Deadline) -> Received:
@@ -69,7 +70,7 @@ class Upstream:
             self.is_lost = True
             raise
         self.unread = received.payload_size
-        self.patience_s = _patience_s(received)
+        self.timeout_s = _sender_timeout_s(received)
         return received
 
     def fill(self, buffer: memoryview) -> None:
@@ -83,8 +84,10 @@ class Upstream:
         self.size += len(buffer)
 
     def skip_chunk(self, idle_s: float) -> Received | None:
-        """Throw away what is left of a refused chunk. Return the message after it when the writer gave up early, and
-        None when its FinishChunk came."""
+        """Discard the rest of a rejected chunk.
+
+        Return None once its FinishChunk arrives, or the next request if the writer abandoned the chunk early.
+        """
         while True:
             if self.unread:
                 self._channel.skip_payload(self.unread, Deadline.after(self.stall_s))
@@ -95,28 +98,30 @@ class Upstream:
                 return received
 
 
-class Onward:
-    """The rest of the chain. Every failure of it comes out as `ChainBroken` that names whom to leave out next time."""
+class Downstream:
+    """The connection to the rest of the chain. A server failure raises `ChainBroken` with the address to exclude."""
 
-    def __init__(self, peers: PeerConnections, opening: Opening, patience_s: float, data: Buffer | None = None) -> None:
-        """Connect to the first server of the rest and open the chunk there; a `StoreChunk` takes its `data` along."""
+    def __init__(
+        self, peers: PeerConnections, opening: WriteRequest, timeout_s: float, data: Buffer | None = None
+    ) -> None:
+        """Connect to the next server and send it the opening message, with `data` for a `StoreChunk`."""
         self._peers = peers
         self._address = opening.chain[0]
         self._share = len(opening.chain) / (len(opening.chain) + 1)
         self._channel: Channel | None = None
-        deadline = self.deadline(patience_s)
-        with self._failures_named():
+        deadline = self.deadline(timeout_s)
+        with self._attribute_failures():
             self._channel = peers.take(self._address, deadline)
             self._channel.send(msgspec.structs.replace(opening, chain=opening.chain[1:]), deadline, payload=data)
-        self._answer_by = self.deadline(patience_s)
+        self._reply_deadline = self.deadline(timeout_s)
 
-    def deadline(self, patience_s: float) -> Deadline:
-        """Return when to give the rest up, so that a writer of that patience still hears why."""
-        return Deadline.after(patience_s * self._share)
+    def deadline(self, timeout_s: float) -> Deadline:
+        """Return a downstream deadline early enough for an error to reach a sender that waits `timeout_s`."""
+        return Deadline.after(timeout_s * self._share)
 
     @contextlib.contextmanager
-    def _failures_named(self) -> Iterator[None]:
-        """Close the connection after an error, and raise the one that goes upstream."""
+    def _attribute_failures(self) -> Iterator[None]:
+        """On an error, close the connection and raise the error that is to be reported upstream."""
         try:
             yield
         except errors.DfsError as error:
@@ -134,48 +139,50 @@ class Onward:
         return self._channel
 
     def check(self) -> None:
-        """Raise when the rest of the chain has refused the chunk or gone."""
-        with self._failures_named():
+        """Raise if a downstream server has rejected the chunk or disconnected."""
+        with self._attribute_failures():
             if self._open.wait_readable(NOW):
-                expect(self._open.receive(Deadline.after(REFUSAL_TIMEOUT_S)).message, m.WriteChunkReply)
-                raise errors.ProtocolError(f"{self._address} acknowledged a chunk that is not finished")
+                expect(self._open.receive(Deadline.after(REPLY_READ_TIMEOUT_S)).message, m.WriteChunkReply)
+                raise errors.ProtocolError(f"{self._address} acknowledged a chunk before it was complete")
 
     def announce(self, piece: m.WriteData, payload_size: int, deadline: Deadline) -> None:
-        """Send a message whose payload follows by `send_bytes`; raise when the rest has refused the chunk."""
+        """Send a message whose payload follows through `send_bytes`; raise if downstream has rejected the chunk."""
         self.check()
-        with self._failures_named():
+        with self._attribute_failures():
             self._open.send(piece, deadline, payload_size=payload_size)
 
     def send_bytes(self, data: memoryview, deadline: Deadline) -> None:
-        with self._failures_named():
+        with self._attribute_failures():
             self._open.send_bytes(data, deadline)
 
-    def finish(self, finish: m.FinishChunk, patience_s: float) -> None:
-        """Let the rest make the chunk durable; `wait` tells how that went."""
-        self._answer_by = self.deadline(patience_s)  # counted from here: the writer waits since it sent its word
-        with self._failures_named():
-            self._open.send(finish, self._answer_by)
+    def finish(self, finish: m.FinishChunk, timeout_s: float) -> None:
+        """Ask the downstream servers to make the chunk durable; `wait` returns the result."""
+        self._reply_deadline = self.deadline(
+            timeout_s
+        )  # starts now: the writer has been waiting since it sent FinishChunk
+        with self._attribute_failures():
+            self._open.send(finish, self._reply_deadline)
 
     def wait(self) -> tuple[ServerId, ...]:
-        """Return the servers of the rest once all of them have the chunk on disk."""
-        deadline = self._answer_by
-        with self._failures_named():
-            if deadline.has_passed and self._open.wait_readable(NOW):  # we were slow ourselves; the rest has answered
-                deadline = Deadline.after(REFUSAL_TIMEOUT_S)
+        """Wait until all downstream servers have the chunk on disk, and return their IDs."""
+        deadline = self._reply_deadline
+        with self._attribute_failures():
+            if deadline.has_passed and self._open.wait_readable(NOW):  # this server was slow, but the reply has arrived
+                deadline = Deadline.after(REPLY_READ_TIMEOUT_S)
             reply = expect(self._open.receive(deadline).message, m.WriteChunkReply)
         self._peers.give(self._open)
         self._channel = None
         return reply.servers
 
     def close(self) -> None:
-        """Break off; the servers after this one discard the chunk. After `wait` it does nothing."""
+        """Abort the write, so that the downstream servers discard the chunk. A no-op after `wait`."""
         if self._channel is not None:
             self._channel.close()
             self._channel = None
 
 
 class ChunkTransfer:
-    """Takes one chunk from upstream, after its WriteChunk was accepted."""
+    """Receives chunks whose write request was accepted, stores them and forwards them downstream."""
 
     def __init__(self, store: ChunkStore, peers: PeerConnections, own_address: str) -> None:
         self._store = store
@@ -183,57 +190,59 @@ class ChunkTransfer:
         self._own_address = own_address
 
     def run(self, upstream: Upstream, opening: m.WriteChunk, buffer: memoryview) -> m.WriteChunkReply:
-        """Return the reply for upstream, or raise with nothing left behind here.
+        """Receive one chunk and return the reply for upstream. On an error, leave no local data behind.
 
-        `upstream.is_lost` tells afterwards whether the error can still be told to anybody.
+        After an error, `upstream.is_lost` is true if the connection can no longer carry the error reply.
         """
-        with self._disk_errors_named():
+        with self._attribute_disk_errors():
             writer = self._store.create(opening.handle)
             upstream.stall_s = STALL_MAX_S - STALL_STEP_S * len(opening.chain)
-            onward: Onward | None = None
+            downstream: Downstream | None = None
             try:
                 if opening.chain:
-                    onward = Onward(self._peers, opening, upstream.patience_s)
-                finish = self._receive_data(upstream, writer, onward, buffer)
+                    downstream = Downstream(self._peers, opening, upstream.timeout_s)
+                finish = self._receive_data(upstream, writer, downstream, buffer)
                 writer.check(finish.length, finish.crc)
-                if onward is not None:
-                    onward.finish(finish, upstream.patience_s)
-                return self._publish(opening.handle, writer, onward)
+                if downstream is not None:
+                    downstream.finish(finish, upstream.timeout_s)
+                return self._publish(opening.handle, writer, downstream)
             finally:
                 writer.discard()
-                if onward is not None:
-                    onward.close()
+                if downstream is not None:
+                    downstream.close()
 
     def store(self, received: Received, request: m.StoreChunk, data: memoryview) -> m.WriteChunkReply:
-        """Store a small chunk of which all bytes are here: pass them on first, so that all servers sync at once."""
-        with self._disk_errors_named():
+        """Store a small chunk that arrived in one message. Forward it first, so that all servers fsync concurrently."""
+        with self._attribute_disk_errors():
             writer = self._store.create(request.handle)
-            onward: Onward | None = None
+            downstream: Downstream | None = None
             try:
                 writer.write(data, request.checksums)
                 writer.check(len(data), request.crc)
                 if request.chain:
-                    onward = Onward(self._peers, request, _patience_s(received), data)
-                return self._publish(request.handle, writer, onward)
+                    downstream = Downstream(self._peers, request, _sender_timeout_s(received), data)
+                return self._publish(request.handle, writer, downstream)
             finally:
                 writer.discard()
-                if onward is not None:
-                    onward.close()
+                if downstream is not None:
+                    downstream.close()
 
     def store_many(self, request: m.StoreMany, data: memoryview) -> m.StoreManyReply:
-        """Store small chunks of which all bytes are here. What is wrong with one of them does not stop the others."""
+        """Store a batch of small chunks that arrived in one message. An invalid chunk does not fail the others."""
         lengths = [chunk.length for chunk in request.chunks]
         if min(lengths, default=0) < 1 or sum(lengths) != len(data):
-            raise errors.InvalidArgument(f"{len(lengths)} chunks of {sum(lengths)} bytes came with {len(data)} bytes")
+            raise errors.InvalidArgument(
+                f"invalid batch: {len(lengths)} chunks declare {sum(lengths)} bytes, the payload has {len(data)} bytes"
+            )
         here: list[ChunkHandle] = []
         writers: dict[ChunkHandle, ReplicaWriter] = {}
-        with self._disk_errors_named():
+        with self._attribute_disk_errors():
             try:
                 for chunk, end in zip(request.chunks, accumulate(lengths), strict=True):
                     held = self._store.replica(chunk.handle)
                     if held is not None and held.report() == chunk and self._store.verify(chunk.handle):
                         here.append(chunk.handle)
-                    elif (writer := self._written(chunk, data[end - chunk.length : end])) is not None:
+                    elif (writer := self._write_batched(chunk, data[end - chunk.length : end])) is not None:
                         writers[chunk.handle] = writer
                 self._store.publish(tuple(writers.values()))
             finally:
@@ -241,8 +250,8 @@ class ChunkTransfer:
                     writer.discard()
         return m.StoreManyReply(self._store.server_id, (*here, *writers))
 
-    def _written(self, chunk: ReplicaReport, data: memoryview) -> ReplicaWriter | None:
-        """Return a writer that has one of many chunks; None when the chunk cannot be stored."""
+    def _write_batched(self, chunk: ReplicaReport, data: memoryview) -> ReplicaWriter | None:
+        """Write one chunk of a batch and return its unpublished writer, or None if the chunk is rejected."""
         writer: ReplicaWriter | None = None
         try:
             writer = self._store.create(chunk.handle)
@@ -258,80 +267,82 @@ class ChunkTransfer:
         return writer
 
     @contextlib.contextmanager
-    def _disk_errors_named(self) -> Iterator[None]:
-        """Let errors of the disks here name this server as the one to be left out next time."""
+    def _attribute_disk_errors(self) -> Iterator[None]:
+        """Add this server's address to local disk errors, so that the writer excludes it when it retries."""
         try:
             yield
         except (errors.DiskFull, errors.DiskFailed) as error:
             error.details.setdefault("failed", self._own_address)
             raise
 
-    def _publish(self, handle: ChunkHandle, writer: ReplicaWriter, onward: Onward | None) -> m.WriteChunkReply:
-        """Make the chunk durable here while the rest of the chain does the same; then hear the rest."""
+    def _publish(self, handle: ChunkHandle, writer: ReplicaWriter, downstream: Downstream | None) -> m.WriteChunkReply:
+        """Make the chunk durable locally while the downstream servers do the same, then wait for their reply."""
         writer.publish()
-        if onward is None:
+        if downstream is None:
             return m.WriteChunkReply((self._store.server_id,))
         try:
-            return m.WriteChunkReply((self._store.server_id, *onward.wait()))
+            return m.WriteChunkReply((self._store.server_id, *downstream.wait()))
         except errors.DfsError:
-            with contextlib.suppress(errors.DfsError):  # then it is an orphan, which the masters have collected
-                self._store.delete(handle)  # its writer will hear of the failure and use another handle
+            with contextlib.suppress(errors.DfsError):  # on failure it is an orphan, which the masters collect
+                self._store.delete(handle)  # the writer receives the error and retries with a new handle
             raise
 
     def _receive_data(
-        self, upstream: Upstream, writer: ReplicaWriter, onward: Onward | None, buffer: memoryview
+        self, upstream: Upstream, writer: ReplicaWriter, downstream: Downstream | None, buffer: memoryview
     ) -> m.FinishChunk:
-        """Move all pieces; return the message that ends the chunk."""
+        """Store and forward all pieces, and return the message that ends the chunk."""
         while True:
-            received = upstream.next(onward)
+            received = upstream.next(downstream)
             if isinstance(received.message, m.FinishChunk):
                 return received.message
-            self._move_piece(received, upstream, writer, onward, buffer)
+            self._move_piece(received, upstream, writer, downstream, buffer)
 
     @staticmethod
     def _move_piece(
-        received: Received, upstream: Upstream, writer: ReplicaWriter, onward: Onward | None, buffer: memoryview
+        received: Received, upstream: Upstream, writer: ReplicaWriter, downstream: Downstream | None, buffer: memoryview
     ) -> None:
         piece, size = received.message, received.payload_size
         if not isinstance(piece, m.WriteData):
-            upstream.is_lost = True  # what follows cannot be understood
-            raise errors.ProtocolError(f"{type(piece).__name__} came in the middle of a chunk")
+            upstream.is_lost = True  # the rest of the stream cannot be parsed
+            raise errors.ProtocolError(f"unexpected {type(piece).__name__} in the middle of a chunk")
         if not 0 < size <= WRITE_PIECE_SIZE_MAX:
-            raise errors.LimitExceeded(f"a piece of {size} bytes was sent; 1 to {WRITE_PIECE_SIZE_MAX} are allowed")
+            raise errors.LimitExceeded(f"write piece must be 1 to {WRITE_PIECE_SIZE_MAX} bytes, got {size}")
         if len(piece.checksums) != block_count(size) * CRC_SIZE:
-            raise errors.InvalidArgument(f"{len(piece.checksums)} bytes of checksums came with {size} bytes of data")
-        if onward is not None:
-            onward.announce(piece, size, onward.deadline(upstream.patience_s))
+            raise errors.InvalidArgument(f"{len(piece.checksums)} bytes of checksums do not cover {size} bytes of data")
+        if downstream is not None:
+            downstream.announce(piece, size, downstream.deadline(upstream.timeout_s))
         for start in range(0, size, len(buffer)):
             part = buffer[: min(len(buffer), size - start)]
             upstream.fill(part)
-            if onward is not None:
-                onward.send_bytes(part, onward.deadline(upstream.patience_s))
+            if downstream is not None:
+                downstream.send_bytes(part, downstream.deadline(upstream.timeout_s))
             first = block_count(start) * CRC_SIZE
             writer.write(part, piece.checksums[first : first + block_count(len(part)) * CRC_SIZE])
 
 
-def _patience_s(received: Received) -> float:
-    """Return how long the sender of a message waits for what follows from it."""
-    return min(received.timeout_ms / 1000, PATIENCE_MAX_S) if received.timeout_ms else PATIENCE_MAX_S
+def _sender_timeout_s(received: Received) -> float:
+    """Return how long the sender waits for the result of a message, capped at DOWNSTREAM_TIMEOUT_MAX_S."""
+    return (
+        min(received.timeout_ms / 1000, DOWNSTREAM_TIMEOUT_MAX_S) if received.timeout_ms else DOWNSTREAM_TIMEOUT_MAX_S
+    )
 
 
-def check_chain(opening: Opening, own_address: str, chain_max: int) -> None:
-    """Raise unless `opening` names a chain that can be."""
+def check_chain(opening: WriteRequest, own_address: str, chain_max: int) -> None:
+    """Raise if the chain in `opening` is too long or lists a server twice."""
     addresses = (own_address, *opening.chain)
     if len(addresses) > chain_max:
-        raise errors.LimitExceeded(f"a chain of {len(addresses)} servers is over the limit of {chain_max}")
+        raise errors.LimitExceeded(f"a chain of {len(addresses)} servers exceeds the limit of {chain_max}")
     if len(set(addresses)) != len(addresses):
-        raise errors.InvalidArgument(f"chunk {id_text(opening.handle)}: a server stands twice in its chain {addresses}")
+        raise errors.InvalidArgument(f"chunk {id_text(opening.handle)}: duplicate server in chain {addresses}")
 
 
 IDLE_MAX = 16  # idle connections kept to one peer
-IDLE_S = 30.0  # after that an idle connection is closed: its peer may be gone without a word
-CONNECT_TIMEOUT_S = 5.0  # a peer that takes longer to greet is as good as down: the client finds another
+IDLE_S = 30.0  # idle connections are closed after this time, because the peer may have died without closing them
+CONNECT_TIMEOUT_S = 5.0  # a peer with a slower handshake is treated as down, and the client picks another server
 
 
 class PeerConnections:
-    """Idle channels by address; `take` one, and `give` it back when it stands between two requests."""
+    """A pool of idle connections by peer address. `take` one, and `give` it back between requests."""
 
     def __init__(self, key: ClusterKey) -> None:
         self._key = key
@@ -339,30 +350,30 @@ class PeerConnections:
         self._idle: dict[str, deque[tuple[Channel, float]]] = {}
 
     def take(self, address: str, deadline: Deadline) -> Channel:
-        """Return a connection that nobody else uses; raise as `Channel.connect`."""
+        """Return a connection for exclusive use; raise like `Channel.connect`."""
         while (channel := self._pop(address)) is not None:
             if not channel.is_broken and not channel.wait_readable(NOW):
                 return channel
-            channel.close()  # an idle peer says nothing: it has closed, or it speaks out of turn
+            channel.close()  # an idle connection is readable only if the peer closed it or sent unsolicited data
         return Channel.connect(address, self._key, deadline.no_later_than(CONNECT_TIMEOUT_S), bulk=True)
 
     def _pop(self, address: str) -> Channel | None:
-        self.close_old()
+        self.close_idle()
         with self._lock:
             idle = self._idle.get(address)
-            return idle.pop()[0] if idle else None  # the youngest: the others may grow old enough to go
+            return idle.pop()[0] if idle else None  # most recently used first, so that surplus connections expire
 
     def give(self, channel: Channel) -> None:
-        """Keep a channel for the next chunk, or close it when it cannot be used or there are enough."""
+        """Return a connection to the pool, or close it if it is broken or the pool is full."""
         with self._lock:
             idle = self._idle.setdefault(channel.address, deque())
-            is_kept = not channel.is_broken and len(idle) < IDLE_MAX
-            if is_kept:
+            is_cached = not channel.is_broken and len(idle) < IDLE_MAX
+            if is_cached:
                 idle.append((channel, time.monotonic()))
-        if not is_kept:
+        if not is_cached:
             channel.close()
 
-    def close_old(self, idle_s: float = IDLE_S) -> None:
+    def close_idle(self, idle_s: float = IDLE_S) -> None:
         oldest_s = time.monotonic() - idle_s
         closing: list[Channel] = []
         with self._lock:
@@ -375,4 +386,4 @@ class PeerConnections:
             channel.close()
 
     def close(self) -> None:
-        self.close_old(0.0)
+        self.close_idle(0.0)

@@ -1,4 +1,4 @@
-"""Run a chunk server: put its parts together, start their threads, and stop them on a signal."""
+"""The chunk server daemon: wires up the components, starts their threads and shuts down on a signal."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Final
 
-from dfs.chunk.disk import RecentSpace
+from dfs.chunk.disk import CachedSpaceProbe
 from dfs.chunk.disk_watch import DiskWatch
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerCard
-from dfs.chunk.replicator import COPIERS, Replicator
+from dfs.chunk.replicator import COPY_WORKERS, Replicator
 from dfs.chunk.scrubber import PositionFiles, Scrubber
 from dfs.chunk.service import ChunkService
 from dfs.chunk.store import FileStore
@@ -31,9 +31,9 @@ from dfs.net.sockets import LOOK_AGAIN_S, MOVED_EVERY_S, LateAddresses
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.renewal import begin_anew
 
-DRAIN_S = 1.0  # how long work in progress may take to end after a stop; writers try again elsewhere
-THREAD_END_S = 1.0  # how long the other threads may take
-DESCRIPTORS_WANTED = 4 * CONNECTIONS_MAX + 1024  # a file for each connection, the cache's …
+DRAIN_S = 1.0  # grace period for in-flight requests at shutdown; writers retry on other servers
+THREAD_END_S = 1.0  # timeout for joining each background thread
+DESCRIPTORS_WANTED = 4 * CONNECTIONS_MAX + 1024  # a socket and a file per connection, plus the descriptor caches
 
 log = get_logger(__name__)
 
@@ -41,7 +41,7 @@ log = get_logger(__name__)
 def run(config: ClusterConfig, name: str) -> None:
     """Serve as chunk server `name` until SIGTERM or SIGINT.
 
-    Raise `ConfigError`, `DiskFailed` or `VersionMismatch` when it cannot start; the reason stands in the log, too.
+    If the server cannot start, log the reason and raise `ConfigError`, `DiskFailed` or `VersionMismatch`.
     """
     configure("chunk", name, "info", None)
     try:
@@ -49,15 +49,15 @@ def run(config: ClusterConfig, name: str) -> None:
         config.check_folders(*server.data_dirs)
         key = ClusterKey.load(config.secret_file, config.name)
         raise_descriptor_limit(DESCRIPTORS_WANTED)
-        share_arenas()
+        limit_arenas()
         stop = threading.Event()
-        with _signals_set(stop) as signals:
+        with _stop_on_signals(stop) as signals:
             late = LateAddresses([server.address])
             while not late.are_ready():
                 if stop.wait(LOOK_AGAIN_S):
                     return
-            is_anew = serve(config, server, key, stop, late) and not signals
-        if is_anew:
+            must_restart = serve(config, server, key, stop, late) and not signals
+        if must_restart:
             begin_anew()
     except DfsError as error:
         log.error("chunk_server_failed", code=error.code, reason=error.message)
@@ -71,25 +71,25 @@ def serve(
     stop: threading.Event,
     late: LateAddresses | None = None,
 ) -> bool:
-    """Serve until `stop` is set; every thread has ended or been given up on return.
+    """Serve until `stop` is set. On return, every thread has exited or been abandoned after a timeout.
 
-    Return whether this server is to begin anew, because a disk or an address that was missing is there now.
+    Return whether the process must restart because a missing disk or address has become available.
     """
-    is_anew = threading.Event()
+    must_restart = threading.Event()
 
-    def renew() -> None:
-        is_anew.set()
+    def request_restart() -> None:
+        must_restart.set()
         stop.set()
 
     def watch_addresses(stop: threading.Event) -> None:
         while late is not None and not stop.wait(MOVED_EVERY_S):
             if late.have_moved():
-                renew()
+                request_restart()
 
     with contextlib.ExitStack() as stack:
-        listener = Listener.bind(server.address)  # first: a taken port must not cost a scan of all disks
+        listener = Listener.bind(server.address)  # bind first, so that a port in use fails before the disk scan
         stack.callback(listener.close)
-        reserve, fsync, probe = config.disk_reserve, config.fsync, RecentSpace()
+        reserve, fsync, probe = config.disk_reserve, config.fsync, CachedSpaceProbe()
         store = FileStore(server.data_dirs, config.name, disk_reserve=reserve, fsync=fsync, probe=probe)
         stack.callback(store.close)
         cluster = ClusterFacts()
@@ -104,10 +104,10 @@ def serve(
         stack.callback(service.close)
         orders = DeletionOrders(store)
         replicator = Replicator(store, key, server.address, is_serving_clients=service.meter.is_serving_clients)
-        watch = DiskWatch(store.data_disks, on_return=renew)
+        watch = DiskWatch(store.data_disks, on_return=request_restart)
         scrubber = Scrubber(
             store,
-            PositionFiles(lambda: [disk.path for disk in store.data_disks if disk.is_in_place()]),
+            PositionFiles(lambda: [disk.path for disk in store.data_disks if disk.is_usable()]),
             period_s=config.scrub_period_s,
             rate=config.scrub_rate,
             active_streams=lambda: service.active_streams,
@@ -127,7 +127,7 @@ def serve(
         )
         tail_reports = TailReports(service.tails, store.server_id, [master.address for master in config.masters], key)
         stack.callback(tail_reports.close)
-        works: list[tuple[str, Callable[[threading.Event], None]]] = [
+        tasks: list[tuple[str, Callable[[threading.Event], None]]] = [
             ("tail reports", tail_reports.run),
             ("heartbeats", heartbeats.run),
             ("orders", orders.run),
@@ -135,13 +135,13 @@ def serve(
             ("scrubber", scrubber.run),
             ("disk watch", watch.run),
             ("address watch", watch_addresses),
-            *((f"copier {number}", replicator.run) for number in range(1, COPIERS + 1)),
+            *((f"copier {number}", replicator.run) for number in range(1, COPY_WORKERS + 1)),
         ]
         if config.local_reads and (local := _open_local_socket(store.server_id)) is not None:
             stack.callback(local.close)
             limits = ServeLimits(drain_s=DRAIN_S)
-            works.append(("local socket", functools.partial(serve_forever, local, key, service.local.handle, limits)))
-        threads = [threading.Thread(target=work, args=(stop,), name=f"dfs {name}", daemon=True) for name, work in works]
+            tasks.append(("local socket", functools.partial(serve_forever, local, key, service.local.handle, limits)))
+        threads = [threading.Thread(target=work, args=(stop,), name=f"dfs {name}", daemon=True) for name, work in tasks]
         for thread in threads:
             thread.start()
         stack.callback(_open_metrics(config, server, service, store, leader))
@@ -157,25 +157,25 @@ def serve(
             for thread in threads:
                 thread.join(THREAD_END_S)
         log.info("stopped")
-    return is_anew.is_set()
+    return must_restart.is_set()
 
 
 def _open_local_socket(server_id: ServerId) -> LocalListener | None:
-    """Open the local socket for clients of this machine; without one they come over the network."""
+    """Open the Unix socket for local reads. On failure return None; local clients then read over TCP."""
     try:
         return LocalListener.open(server_id)
     except ConfigError as error:
-        log.warning("local_door_closed", reason=error.message, effect="clients of this machine use the network")
+        log.warning("local_door_closed", reason=error.message, effect="local clients read over TCP")
         return None
 
 
 def _open_metrics(
     config: ClusterConfig, server: ChunkServerConfig, service: ChunkService, store: FileStore, leader: LeaderConnection
 ) -> Callable[[], None]:
-    """Serve metrics where an address is configured for them; return what ends that."""
+    """Serve metrics if an address is configured, and return a function that stops serving them."""
     if not server.metrics_address:
         return lambda: None
-    from dfs.chunk.metrics import ChunkMetrics  # noqa: PLC0415 - not without need: it loads the metrics library
+    from dfs.chunk.metrics import ChunkMetrics  # noqa: PLC0415 - lazy: loads the metrics library
     from dfs.net.metrics_port import open_metrics_port, page_of  # noqa: PLC0415 - likewise
 
     metrics = ChunkMetrics(name=server.name, cluster=config.name, service=service, syncs=store.syncs, leader=leader)
@@ -184,17 +184,17 @@ def _open_metrics(
 
 
 @contextlib.contextmanager
-def _signals_set(stop: threading.Event) -> Iterator[list[int]]:
-    """Let SIGTERM and SIGINT set `stop`; the accept loop sees it within its poll interval. Give those that came."""
-    came: list[int] = []
+def _stop_on_signals(stop: threading.Event) -> Iterator[list[int]]:
+    """Make SIGTERM and SIGINT set `stop`, which the accept loop polls. Yield the list of signals received."""
+    received: list[int] = []
 
     def on_signal(number: int, _frame: FrameType | None) -> None:
-        came.append(number)
-        stop.set()  # and nothing else: the log may be in use by the code that was interrupted
+        received.append(number)
+        stop.set()  # do not log here: the interrupted code may hold the logging lock
 
     before = {number: signal.signal(number, on_signal) for number in (signal.SIGTERM, signal.SIGINT)}
     try:
-        yield came
+        yield received
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
@@ -204,12 +204,12 @@ ARENAS_MAX: Final = 2
 _M_ARENA_MAX: Final = -8  # malloc.h of glibc
 
 
-def share_arenas() -> None:
-    """Let all threads share the C library's memory, instead of an arena for every few of them; call before they start.
+def limit_arenas() -> None:
+    """Limit the number of glibc malloc arenas. Call this before starting threads.
 
-    A chunk server has a thread for each connection. glibc gives threads up to eight arenas a processor, and each of
-    them keeps what its threads once needed: with 200 clients half of a server's memory was such room. Two are enough,
-    because only one thread at a time runs Python and allocates.
+    A chunk server runs one thread per connection. glibc creates up to eight arenas per CPU, and each arena retains its
+    peak allocation: with 200 clients, such unused space was half of a server's memory. Two arenas are enough, because
+    only the thread that holds the GIL allocates.
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt

@@ -1,4 +1,4 @@
-"""Files held open for reading, with their checksum lists: a read of a warm chunk touches no folder."""
+"""A cache of open replica files and their checksum lists, so that reading a hot chunk needs no path lookup."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from typing import Generic, TypeVar
 from dfs.checksum import KnownEdges
 from dfs.chunk.layout import Footer
 
-FD_CACHE_MAX = 256  # replicas held open, 4 KiB of checksums each at 64 MiB
+FD_CACHE_MAX = 256  # open replicas; each 64 MiB replica holds 4 KiB of checksums in memory
 
 
 @contextlib.contextmanager
 def opened_fd(path: Path, flags: int) -> Iterator[int]:
-    """Open a file for the length of a block; one that this makes is the daemon's user's alone."""
+    """Open a file descriptor for the duration of a `with` block. New files get mode 0600."""
     fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
     try:
         yield fd
@@ -26,8 +26,8 @@ def opened_fd(path: Path, flags: int) -> Iterator[int]:
         os.close(fd)
 
 
-def is_there(path: Path) -> bool:
-    """Whether a name exists; raise `OSError` when that cannot be told, to which Path.exists says no from 3.14 on."""
+def path_exists(path: Path) -> bool:
+    """Return whether a path exists. Raise other `OSError`s, which `Path.exists` hides in Python 3.14 and later."""
     try:
         path.lstat()
     except FileNotFoundError:
@@ -36,18 +36,18 @@ def is_there(path: Path) -> bool:
 
 
 class OpenFile:
-    """A descriptor that readers share; closed when the last of them lets go of an evicted one."""
+    """A reference-counted file descriptor, closed when it has been evicted and its last reader releases it."""
 
-    __slots__ = ("fd", "is_kept", "readers")
+    __slots__ = ("fd", "is_cached", "readers")
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
         self.readers = 1
-        self.is_kept = True
+        self.is_cached = True
 
 
 class OpenReplica(OpenFile):
-    """A replica with a file of its own (contract: dfs.chunk.replicas.ReplicaReader)."""
+    """An open replica that is stored in its own file (implements dfs.chunk.replicas.ReplicaReader)."""
 
     __slots__ = ("_cache", "data", "edges", "footer", "is_shared", "start")
 
@@ -71,7 +71,7 @@ FileT = TypeVar("FileT", bound=OpenFile)
 
 
 class DescriptorCache(Generic[FileT]):
-    """Open files by chunk or volume; the least recently used go first, those in use stay open until released."""
+    """An LRU cache of open files by chunk handle or volume number. An evicted file stays open until released."""
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
@@ -79,8 +79,8 @@ class DescriptorCache(Generic[FileT]):
         self._kept: OrderedDict[bytes | int, FileT] = OrderedDict()
 
     def get(self, key: bytes | int) -> FileT | None:
-        """Return the open file, taken once more, or None."""
-        if key not in self._kept:  # nor held for a moment: most small replicas have no file of their own
+        """Return the cached file with its reference count incremented, or None."""
+        if key not in self._kept:  # lock-free fast path: most small replicas have no file of their own
             return None
         with self._lock:
             found = self._kept.get(key)
@@ -90,31 +90,31 @@ class DescriptorCache(Generic[FileT]):
             return found
 
     def put(self, key: bytes | int, opened: FileT, is_current: Callable[[], bool]) -> FileT:
-        """Keep a file that was opened for one reader, and return it.
+        """Cache a newly opened file that has one reader, and return it.
 
-        `is_current` is asked under the lock: a file that was removed while it was being opened is handed out, but not
-        kept. Nor is one that somebody else has opened meanwhile.
+        The file is returned without being cached if another thread cached the key first, or if `is_current` returns
+        false because the file was removed while it was being opened. `is_current` is called under the lock.
         """
         oldest: FileT | None = None
         with self._lock:
-            opened.is_kept = key not in self._kept and is_current()
-            if opened.is_kept:
+            opened.is_cached = key not in self._kept and is_current()
+            if opened.is_cached:
                 self._kept[key] = opened
                 if len(self._kept) > self._size_max:
                     _, oldest = self._kept.popitem(last=False)
-                    oldest.is_kept = False
+                    oldest.is_cached = False
                     oldest.readers += 1
         if oldest is not None:
             self.release(oldest)
         return opened
 
     def evict(self, key: bytes | int) -> None:
-        """Forget a file, most often because it was removed; present readers may finish."""
+        """Drop a file from the cache, usually because it was removed. Current readers can finish."""
         with self._lock:
             opened = self._kept.pop(key, None)
             if opened is None:
                 return
-            opened.is_kept = False
+            opened.is_cached = False
             is_closing = not opened.readers
         if is_closing:
             os.close(opened.fd)
@@ -122,7 +122,7 @@ class DescriptorCache(Generic[FileT]):
     def release(self, opened: FileT) -> None:
         with self._lock:
             opened.readers -= 1
-            is_closing = not opened.readers and not opened.is_kept
+            is_closing = not opened.readers and not opened.is_cached
         if is_closing:
             os.close(opened.fd)
 

@@ -1,8 +1,8 @@
-"""Watch the disks of a chunk server: how long a small synced write takes, and what lies in the quarantine.
+"""Disk health monitoring: measures the latency of a small fsynced write and cleans up the quarantines.
 
-The measurement is a real write where replicas are written: a disk that was remounted read-only or broke while nobody
-wrote is found by it, too. What a slow disk means is the leader's to say, who compares servers. A disk that was not
-mounted and has come since is noticed as well; only a new start of the server takes it in.
+The probe is a real write in `tmp/`, so it also detects an idle disk that broke or was remounted read-only. The leader
+decides whether a disk is slow by comparing servers. The monitor also detects that a missing disk has been mounted; the
+server must restart to use it.
 """
 
 from __future__ import annotations
@@ -12,23 +12,24 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from dfs.chunk.descriptors import is_there
+from dfs.chunk.descriptors import path_exists
 from dfs.chunk.disk import Disk
 from dfs.chunk.identity import IDENTITY_FILE
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ConfigError
 from dfs.log import get_logger
 
-PROBE_EVERY_S = 5.0  # between two measurements of a disk
-PROBES_KEPT = 5  # measurements whose median counts: one hiccup says nothing
-LIFE_MIN_S = 60.0  # of a server, before it starts anew for a disk: one that comes and goes must not cost the others
-TIDY_EVERY = 720  # rounds of measurements between two looks into the quarantine: an hour
+PROBE_EVERY_S = 5.0  # interval between probes of a disk
+PROBES_KEPT = 5  # the median of this many probes is reported, which ignores a single outlier
+# Minimum uptime before restarting for a returned disk, so that a flapping disk does not disrupt the others.
+UPTIME_MIN_S = 60.0
+CLEANUP_EVERY = 720  # probe rounds between quarantine cleanups (one hour)
 
 log = get_logger(__name__)
 
 
 class DiskWatch:
-    """Measures all disks in turn; `run` is the root of a thread, `run_once` one round."""
+    """Probes all disks in turn. `run` is the thread's main loop; `run_once` performs one round."""
 
     def __init__(
         self,
@@ -37,18 +38,18 @@ class DiskWatch:
         clock: Clock = SYSTEM_CLOCK,
         on_return: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_return` is called when a disk that was away is there again."""
+        """`on_return` is called when a missing disk is mounted again."""
         self._clock = clock
         self._on_return = on_return
         self._began_s = clock.monotonic()
-        self._away = {disk for disk in disks if disk.was_away}
+        self._unmounted = {disk for disk in disks if disk.was_unmounted}
         self._waits_s: dict[Disk, deque[float]] = {disk: deque(maxlen=PROBES_KEPT) for disk in disks}
-        self._running: tuple[Disk, float] | None = None  # the measurement under way, and when it began
-        self._refusals: dict[Disk, str] = {}  # why a disk that is there again was not taken in
+        self._running: tuple[Disk, float] | None = None  # the disk being probed and the start time
+        self._refusals: dict[Disk, str] = {}  # the last logged reason for rejecting a returned disk
         self._rounds = 0
 
     def wait_ms(self) -> int:
-        """Return how long a small synced write takes on the slowest working disk; one that hangs counts as it is."""
+        """Return the probe latency of the slowest healthy disk. A hung probe counts with its elapsed time."""
         slowest_s = 0.0
         for disk, waits_s in self._waits_s.items():
             seen_s = list(waits_s)
@@ -57,50 +58,52 @@ class DiskWatch:
         running = self._running
         if running is not None and not running[0].has_failed:
             lasting_s = self._clock.monotonic() - running[1]
-            if lasting_s > PROBE_EVERY_S:  # below that it may still end well
+            if lasting_s > PROBE_EVERY_S:  # a shorter probe may be just an outlier
                 slowest_s = max(slowest_s, lasting_s)
         return round(slowest_s * 1000)
 
     def run_once(self) -> None:
-        """Measure each working disk once; now and then tidy the quarantines."""
+        """Probe each healthy disk once, and periodically clean up the quarantines."""
         for disk, waits_s in self._waits_s.items():
             if disk.has_failed:
-                self._look_for(disk)
+                self._check_remounted(disk)
                 continue
             began_s = self._clock.monotonic()
             self._running = disk, began_s
             try:
                 disk.test_write()
             except OSError as error:
-                log.warning("disk_probe_failed", disk=disk.path, reason=disk.judge(error, "a test write").message)
+                log.warning(
+                    "disk_probe_failed", disk=disk.path, reason=disk.handle_error(error, "a test write").message
+                )
                 continue
             finally:
                 self._running = None
             waits_s.append(self._clock.monotonic() - began_s)
-        if self._rounds % TIDY_EVERY == 0:
+        if self._rounds % CLEANUP_EVERY == 0:
             for disk in self._waits_s:
-                disk.tidy_quarantine()
+                disk.clean_quarantine()
         self._rounds += 1
 
-    def _look_for(self, disk: Disk) -> None:
-        """Notice that a failed disk is gone, and that it is back."""
+    def _check_remounted(self, disk: Disk) -> None:
+        """Track whether a failed disk is unmounted, and call `on_return` once it is mounted again."""
         try:
-            if not is_there(disk.path / IDENTITY_FILE):
-                self._away.add(disk)
-            elif disk in self._away and self._clock.monotonic() - self._began_s >= LIFE_MIN_S:
+            if not path_exists(disk.path / IDENTITY_FILE):
+                self._unmounted.add(disk)
+            elif disk in self._unmounted and self._clock.monotonic() - self._began_s >= UPTIME_MIN_S:
                 disk.check_returned(self._waits_s)
-                self._away.remove(disk)
-                log.info("disk_returned", disk=disk.path, action="beginning anew, to take it in")
+                self._unmounted.remove(disk)
+                log.info("disk_returned", disk=disk.path, action="restarting to use the disk")
                 self._on_return()
-        except OSError:  # there, and broken
+        except OSError:  # mounted, but broken
             return
-        except ConfigError as error:  # a new start would end in this refusal, and take the other disks along
+        except ConfigError as error:  # a restart would fail with this error and take the healthy disks offline
             if self._refusals.get(disk) != error.message:
                 self._refusals[disk] = error.message
                 log.error("returned_disk_refused", disk=disk.path, reason=error.message)
 
     def run(self, stop: threading.Event) -> None:
-        """Serve as the root of a thread until `stop`."""
+        """Probe the disks periodically until `stop` is set."""
         while not stop.is_set():
             try:
                 self.run_once()

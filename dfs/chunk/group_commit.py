@@ -1,8 +1,8 @@
-"""Group commit: who comes while a commit runs waits, and the next commit is for all who wait.
+"""Group commit: callers that arrive during a commit wait, and the next commit covers all of them.
 
-There is no thread of its own: one of the waiting callers commits for all. A lone caller pays for nothing else. Whoever
-has to wait sleeps on a lock of its own, and is woken once: when its item is committed, or when the turn is its own. A
-condition would wake all for each commit, to fight for one lock and for the interpreter.
+There is no dedicated thread: one waiting caller becomes the batch leader and commits for the others, so a single caller
+has no overhead. Each waiter sleeps on its own lock and is woken once, when its items are committed or when it becomes
+the leader. A condition variable would wake every waiter on each commit to contend for the lock and the GIL.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from typing import Generic, TypeVar
 from dfs.errors import DfsError, InternalError
 
 T = TypeVar("T")
-BATCH_ITEMS_MAX = 128  # in one commit: at four buffers each they go into one call of the system
+BATCH_ITEMS_MAX = 128  # submissions per commit; at four buffers each, they fit in one system call
 
 
 class _Waiting(Generic[T]):
-    """`items` has one item; none for a pause, which is a turn without a commit."""
+    """A queued submission. Empty `items` denotes a pause, which takes the leader role without committing."""
 
     __slots__ = ("error", "is_done", "items", "size", "wake")
 
@@ -29,25 +29,25 @@ class _Waiting(Generic[T]):
         self.size = size
         self.is_done = False
         self.error: DfsError | None = None
-        self.wake: threading.Lock | None = None  # held until it is done or has the turn; None: it never had to wait
+        self.wake: threading.Lock | None = None  # held until the waiter is done or leads; None if it never waited
 
 
 class GroupCommit(Generic[T]):
-    """Hands batches of items to `commit`, one batch at a time, in the order of their arrival. Thread-safe.
+    """Passes batches of items to `commit`, one batch at a time, in arrival order. Thread-safe.
 
-    Whoever has the turn stands first in the queue; while nobody has it, the queue is empty.
+    A new batch leader is at the head of the queue. When there is no leader, the queue is empty.
     """
 
     def __init__(self, commit: Callable[[list[T]], None], *, batch_size_max: int) -> None:
-        """`commit` may raise a `DfsError`: all items of its batch have failed with it."""
+        """If `commit` raises a `DfsError`, every item in the batch fails with that error."""
         self._commit = commit
         self._batch_size_max = batch_size_max
         self._lock = threading.Lock()
         self._queue: deque[_Waiting[T]] = deque()
-        self._is_busy = False
+        self._has_leader = False
 
     def submit(self, items: tuple[T, ...], size: int) -> None:
-        """Return when `items` (of `size` bytes together) are committed, all at once; raise what their commit raised."""
+        """Commit `items` (`size` bytes in total) in a single batch and wait; raise the commit's error, if any."""
         waiting = _Waiting(items, size)
         self._wait(waiting)
         if not waiting.is_done:
@@ -57,7 +57,7 @@ class GroupCommit(Generic[T]):
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Let nobody commit within the block."""
+        """Block all commits for the duration of a `with` block."""
         waiting: _Waiting[T] = _Waiting((), 0)
         self._wait(waiting)
         try:
@@ -65,31 +65,31 @@ class GroupCommit(Generic[T]):
         finally:
             with self._lock:
                 self._queue.popleft()
-            self._end_turn([], None)
+            self._hand_off([], None)
 
     def _wait(self, waiting: _Waiting[T]) -> None:
-        """Return when `waiting` is done, or has the turn."""
+        """Enqueue `waiting` and block until it is committed or becomes the batch leader."""
         with self._lock:
             self._queue.append(waiting)
-            if not self._is_busy:
-                self._is_busy = True
+            if not self._has_leader:
+                self._has_leader = True
                 return
             wake = waiting.wake = threading.Lock()
             wake.acquire()
         wake.acquire()
 
     def _commit_batch(self) -> None:
-        """Commit for the caller, who has the turn, and for those behind it; then end the turn."""
+        """As the batch leader, commit the caller's items and those queued after them, then hand over."""
         with self._lock:
             batch = self._take_batch()
-        error: DfsError | None = InternalError("a commit ended without a result; this is a bug of dfs")
+        error: DfsError | None = InternalError("a commit ended without a result; this is a bug in dfs")
         try:
             self._commit([item for waiting in batch for item in waiting.items])
             error = None
         except DfsError as failure:
             error = failure
         finally:
-            self._end_turn(batch, error)
+            self._hand_off(batch, error)
 
     def _take_batch(self) -> list[_Waiting[T]]:
         batch = [self._queue.popleft()]
@@ -102,11 +102,11 @@ class GroupCommit(Generic[T]):
             size += following.size
         return batch
 
-    def _end_turn(self, batch: list[_Waiting[T]], error: DfsError | None) -> None:
-        """Give the turn to who is first in the queue, so that the disk has work, and tell the batch how it went."""
+    def _hand_off(self, batch: list[_Waiting[T]], error: DfsError | None) -> None:
+        """Wake the next leader first, to keep the disk busy, then deliver the result to the batch."""
         with self._lock:
             following = self._queue[0] if self._queue else None
-            self._is_busy = following is not None
+            self._has_leader = following is not None
         if following is not None and following.wake is not None:
             following.wake.release()
         for waiting in batch:

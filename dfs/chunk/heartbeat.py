@@ -1,7 +1,7 @@
-"""Keep the leader informed: register, send heartbeats with changes, report in full when asked, carry its orders out.
+"""Communication with the leader: registration, heartbeats, full chunk reports and the orders in the replies.
 
-One thread says everything, in order. A change is dropped only after a heartbeat with it was acknowledged; a full report
-lists the replicas after it has begun, so whatever changes meanwhile stands in a heartbeat after it.
+One thread sends all of these messages, in order. A replica change stays queued until a heartbeat that carries it is
+acknowledged. A full report lists the replicas after it starts, so a later heartbeat carries any concurrent change.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel
 from dfs.net.parts import DeleteReplica, ScrubStatus
 
-REPORT_TIMEOUT_S = 15.0  # for one page: the leader may have thousands of corrections to replicate
-SEARCH_PAUSE_MAX_S = 0.25  # between two searches for a leader: a new one should hear from us at once
-REFUSED_PAUSE_MAX_S = 10.0  # between two registrations that were refused: an operator has to act
-HURRIED_SHARE = 0.2  # of the interval: so soon after a beat the next may come when the copiers have little left to do
-STEPS_MAX = 8  # exchanges in one beat (register, report, more changes…); the rest waits for the next one
+REPORT_TIMEOUT_S = 15.0  # per page; the leader may have to replicate thousands of corrections
+SEARCH_PAUSE_MAX_S = 0.25  # delay between leader searches; short, so that a new leader gets a heartbeat quickly
+REFUSED_PAUSE_MAX_S = 10.0  # maximum backoff after a rejected registration, which needs operator action
+EARLY_BEAT_FRACTION = 0.2  # minimum delay before an early heartbeat, as a fraction of the interval
+STEPS_MAX = 8  # exchanges per cycle (registration, report, more changes); the rest waits for the next cycle
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class ServerCard:
-    """How this server introduces itself. `incarnation` is drawn at each start of the daemon."""
+    """The identity that this server registers with. `incarnation` is generated each time the daemon starts."""
 
     name: str
     address: str
@@ -46,7 +46,7 @@ class ServerCard:
 
 @dataclass(kw_only=True, eq=False)
 class Heartbeats:
-    """The conversation with the leader; `run` is the root of a thread, `beat` one round of it."""
+    """Sends heartbeats to the leader. `run` is the thread's main loop; `beat` performs one cycle."""
 
     store: ChunkStore
     leader: LeaderConnection
@@ -63,17 +63,18 @@ class Heartbeats:
     changes_max: int = m.HEARTBEAT_CHANGES_MAX
 
     def __post_init__(self) -> None:
-        self._hurried = threading.Event()
+        self._wake_early = threading.Event()
         self._report_id = 0
         self._refusals = 0
         self.replicator.queue.when_low(self.hurry)
 
     def run(self, stop: threading.Event) -> None:
-        """Beat until `stop`, at the interval, or sooner while no leader is known or copies come to their end.
+        """Send heartbeats until `stop` is set. The caller that sets `stop` must also call `hurry`.
 
-        Whoever sets `stop` calls `hurry`."""
+        Heartbeats are sent early while no leader is known or the copy queue is running low.
+        """
         pause_s = 0.0
-        while not self._rest(stop, pause_s):
+        while not self._wait_for_next_beat(stop, pause_s):
             begun_s = self.clock.monotonic()
             try:
                 pause_s = self.beat()
@@ -83,30 +84,30 @@ class Heartbeats:
             pause_s = max(0.0, pause_s - (self.clock.monotonic() - begun_s))
 
     def hurry(self) -> None:
-        """Let the next beat come soon: copies have ended, and the leader may have more to order."""
-        self._hurried.set()
+        """Request an early heartbeat, because copies have finished and the leader may have more to assign."""
+        self._wake_early.set()
 
-    def _rest(self, stop: threading.Event, pause_s: float) -> bool:
-        """Wait for the next beat; return whether to stop."""
-        shortest_s = min(pause_s, HURRIED_SHARE * self.interval_s)
+    def _wait_for_next_beat(self, stop: threading.Event, pause_s: float) -> bool:
+        """Wait until the next heartbeat is due, and return whether to stop."""
+        shortest_s = min(pause_s, EARLY_BEAT_FRACTION * self.interval_s)
         if not stop.wait(shortest_s):
-            self._hurried.wait(pause_s - shortest_s)
-            self._hurried.clear()
+            self._wake_early.wait(pause_s - shortest_s)
+            self._wake_early.clear()
         return stop.is_set()
 
     def beat(self) -> float:
-        """Tell the leader what there is to tell; return the seconds from now until the next beat is due."""
+        """Send all pending information to the leader, and return the seconds until the next heartbeat."""
         has_reported = False
         try:
             for _ in range(STEPS_MAX):
-                reply, is_all_told = self._heartbeat()
+                reply, is_caught_up = self._heartbeat()
                 if reply.must_register:
                     if reason := self._register():
                         return self._refused(reason)
                 elif (reply.must_report or self.store.changes.must_report()) and not has_reported:
                     self._report()
-                    has_reported = True  # the next heartbeat follows at once: the leader waits for it
-                elif is_all_told:
+                    has_reported = True  # the leader expects a heartbeat immediately after the report
+                elif is_caught_up:
                     break
         except errors.NoQuorum:
             return min(SEARCH_PAUSE_MAX_S, self.interval_s)
@@ -115,11 +116,11 @@ class Heartbeats:
         return self.interval_s
 
     def _heartbeat(self) -> tuple[m.HeartbeatReply, bool]:
-        """Return the leader's answer, and whether it knows all changes now."""
+        """Send one heartbeat. Return the reply and whether all pending changes fit in the heartbeat."""
         disks, space = self.store.disks(), self.store.space()
-        copies = self.replicator.queue.status()  # before the changes: a copy that has ended meanwhile stands in both
+        copies = self.replicator.queue.status()  # read first: a copy that finishes in between appears in both lists
         batch = self.store.changes.batch(self.changes_max)
-        asked_s = self.cluster.asking_s()
+        asked_s = self.cluster.request_time_s()
         reply = self.leader.call(
             m.Heartbeat(
                 server_id=self.store.server_id,
@@ -142,7 +143,7 @@ class Heartbeats:
             m.HeartbeatReply,
             max(REPLY_TIMEOUT_S, self.interval_s),
         )
-        self.cluster.hear(reply, asked_s)
+        self.cluster.update(reply, asked_s)
         if not reply.must_register:
             self.store.changes.acknowledge(batch)
             self.replicator.queue.acknowledge(copies.failures)
@@ -158,7 +159,7 @@ class Heartbeats:
         self.orders.add(handles)
 
     def _register(self) -> str:
-        """Return why the leader will not have this server, `""` when it will."""
+        """Register with the leader. Return the reason for a rejection, or `""` on success."""
         try:
             self.leader.call(
                 m.RegisterServer(
@@ -175,26 +176,26 @@ class Heartbeats:
         except errors.InvalidArgument as error:
             return error.message
         self._refusals = 0
-        self.orders.clear()  # before the report: a replica that is listed must not go by the order of a leader before
+        self.orders.clear()  # before the report: a previous leader's order must not delete a reported replica
         log.info("registered", server=self.store.server_id)
         return ""
 
     def _refused(self, reason: str) -> float:
-        """Say so, the more seldom the longer it lasts."""
+        """Log a rejected registration, and return the retry delay, which backs off exponentially."""
         self._refusals += 1
-        patience_s = self.interval_s * (1 << min(self._refusals, 16))
-        pause_s = min(patience_s, max(REFUSED_PAUSE_MAX_S, self.interval_s))
+        backoff_s = self.interval_s * (1 << min(self._refusals, 16))
+        pause_s = min(backoff_s, max(REFUSED_PAUSE_MAX_S, self.interval_s))
         log.error(
             "registration_refused",
             reason=reason,
             server=self.store.server_id,
             retry_in_s=pause_s,
-            action="this server stays out of the cluster until that is mended; it goes on asking",
+            action="fix the cause; this server keeps retrying and stays out of the cluster until then",
         )
         return pause_s
 
     def _report(self) -> None:
-        """Send a full report; when a page fails, the whole of it is due again."""
+        """Send a full report. If any page fails, the whole report must be sent again."""
         self._report_id += 1
         self.store.changes.report_begins()
         try:
@@ -224,8 +225,8 @@ class Heartbeats:
         log.info("reported", report=self._report_id, replicas=len(handles))
 
 
-CONNECT_TIMEOUT_S = 1.0  # a master that greets more slowly does not lead well: ask another
-REPLY_TIMEOUT_S = 3.0  # for a heartbeat; a stopped leader holds its followers up for this long
+CONNECT_TIMEOUT_S = 1.0  # a master with a slower handshake is skipped
+REPLY_TIMEOUT_S = 3.0  # for a heartbeat; also how long a hung leader can block this server
 
 _NOT_THE_LEADER = (errors.NotLeader, errors.NoQuorum)
 _NOT_REACHED = (errors.AuthenticationFailed, errors.ConnectionFailed, errors.DeadlineExceeded, errors.ProtocolError)
@@ -235,7 +236,7 @@ MessageT = TypeVar("MessageT", bound=m.Message)
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """A heartbeat that the leader at `address` has answered; `at_s` is of time.monotonic()."""
+    """A heartbeat that the leader at `address` acknowledged. `at_s` is a time.monotonic() value."""
 
     at_s: float
     address: str
@@ -243,7 +244,7 @@ class Acknowledged:
 
 
 class LeaderConnection:
-    """Calls the leader over one connection; used by one thread (`close` by any)."""
+    """A single connection to the current leader. Only `close` may be called from another thread."""
 
     def __init__(self, masters: Sequence[str], key: ClusterKey) -> None:
         self._masters = tuple(masters)
@@ -257,12 +258,12 @@ class LeaderConnection:
     def call(
         self, message: m.Message, reply_type: type[MessageT], reply_timeout_s: float = REPLY_TIMEOUT_S
     ) -> MessageT:
-        """Return the leader's reply, or raise its error.
+        """Send a request to the leader and return its reply, or raise its error.
 
-        Every master is tried once, those that others name as the leader first; when none leads `NoQuorum` is raised.
+        Try each master once, following leader hints first. Raise `NoQuorum` if none of them is the leader.
         """
         waiting = [self._hint, *(address for address in self._masters if address != self._hint)]
-        tried: dict[str, str] = {}  # address -> why it was not the one
+        tried: dict[str, str] = {}  # address -> why the call failed there
         while waiting:
             address = waiting.pop(0)
             try:
@@ -288,7 +289,7 @@ class LeaderConnection:
                 return reply
             self._drop()
         self._lost(tried)
-        raise errors.NoQuorum("no master leads: " + "; ".join(f"{address}: {why}" for address, why in tried.items()))
+        raise errors.NoQuorum("no leader found: " + "; ".join(f"{address}: {why}" for address, why in tried.items()))
 
     def _ask(self, address: str, message: m.Message, reply_timeout_s: float) -> m.Message:
         channel = self._channel
@@ -316,17 +317,17 @@ class LeaderConnection:
                 channel.close()
 
     def close(self) -> None:
-        """End the connection; a call under way in another thread fails at once."""
+        """Close the connection. A call in progress in another thread fails immediately."""
         self._is_closed = True
         self._drop()
 
 
-ORDERS_WAITING_MAX = 10_000  # further ones are dropped: the leader repeats what was not confirmed
-IDLE_WAIT_S = 60.0  # between two looks at `stop` while there are no orders; `wake` ends it at once
+ORDERS_WAITING_MAX = 10_000  # further orders are dropped; the leader resends unconfirmed ones
+IDLE_WAIT_S = 60.0  # interval for checking `stop` while the queue is empty; `wake` interrupts the wait
 
 
 class DeletionOrders:
-    """A queue that any thread fills and one thread empties. A replica stands in it once."""
+    """A deduplicated queue of replicas to delete, filled by any thread and drained by one."""
 
     def __init__(self, store: ChunkStore) -> None:
         self._store = store
@@ -343,23 +344,23 @@ class DeletionOrders:
                 self._changed.notify()
 
     def wake(self) -> None:
-        """Let `run` look whether it is to end."""
+        """Wake `run` so that it checks its stop event."""
         with self._changed:
             self._changed.notify()
 
     def cancel(self, handles: Iterable[ChunkHandle]) -> None:
-        """Hear that these shall be held after all."""
+        """Cancel the pending deletion of these replicas."""
         with self._changed:
             for handle in handles:
                 self._waiting.pop(handle, None)
 
     def clear(self) -> None:
-        """Forget all that waits: another leader counts what is here anew, and orders what shall go."""
+        """Drop all pending deletions. A new leader issues its own orders based on a full report."""
         with self._changed:
             self._waiting.clear()
 
     def run_once(self) -> int:
-        """Carry out what is waiting now; return how many replicas were really removed."""
+        """Execute the pending deletions, and return the number of replicas removed."""
         count = 0
         while True:
             with self._changed:
@@ -376,7 +377,7 @@ class DeletionOrders:
         return count
 
     def run(self, stop: threading.Event) -> None:
-        """Serve as the root of a thread until `stop`; whoever sets it calls `wake`."""
+        """Execute deletions until `stop` is set. The caller that sets `stop` must also call `wake`."""
         while not stop.is_set():
             try:
                 self.run_once()
@@ -387,33 +388,33 @@ class DeletionOrders:
                     self._changed.wait(IDLE_WAIT_S)
 
 
-ANSWER_AGE_MAX_S = 30.0  # of an answer that still tells the time: this computer may have slept while it came
+REPLY_AGE_MAX_S = 30.0  # the time in a slower reply is ignored: the machine may have been suspended meanwhile
 
 
 class ClusterFacts:
-    """What the leader tells of the cluster: its time, and the level up to which new things may be written.
+    """The cluster time and feature level, as last reported by the leader.
 
-    A server's own time of day may be hours or days off, and be set at any moment. Tokens expire by the masters' time,
-    so it is counted on from here by a clock that nobody sets and no sleep stops.
+    A server's wall clock can be off by days and can be stepped at any moment. Tokens expire by the masters' time, so
+    this class extrapolates that time with a monotonic clock that keeps running during suspend.
     """
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK, count_s: Callable[[], float] = boot_s) -> None:
-        self.level = LEVEL_FIRST  # nothing newer (dfs.feature_level) is written to a disk
+        self.level = LEVEL_FIRST  # no format of a higher feature level (dfs.feature_level) is written to disk
         self._clock = clock
         self._count_s = count_s
         self._zero_ms: int | None = None  # the cluster's time when `count_s` was 0
 
-    def asking_s(self) -> float:
-        """Return the moment at which a question goes out, for `hear`."""
+    def request_time_s(self) -> float:
+        """Return the timestamp to take before sending a heartbeat and to pass to `update`."""
         return self._count_s()
 
-    def hear(self, reply: m.HeartbeatReply, asked_s: float) -> None:
-        """Take in what a leader answered; one of an earlier version tells neither."""
+    def update(self, reply: m.HeartbeatReply, asked_s: float) -> None:
+        """Update the feature level and cluster time from a reply. Older leaders send neither."""
         self.level = reply.level
         now_s = self._count_s()
-        if reply.clock_ms and now_s - asked_s <= ANSWER_AGE_MAX_S:
+        if reply.clock_ms and now_s - asked_s <= REPLY_AGE_MAX_S:
             self._zero_ms = reply.clock_ms - round(now_s * 1000)
 
     def now_ms(self) -> int:
-        """Return the cluster's time; until a leader has told it the own time of day, which mostly is right."""
+        """Return the cluster time, or the local wall-clock time until a leader has reported it."""
         return self._clock.wall_ms() if self._zero_ms is None else self._zero_ms + round(self._count_s() * 1000)

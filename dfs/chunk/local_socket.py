@@ -1,7 +1,8 @@
-"""Hand the open files of replicas to processes of this machine, which verify every block themselves, as always.
+"""Short-circuit local reads: pass replica file descriptors to clients on this machine over a Unix socket.
 
-A sealed chunk never changes, so what the descriptor shows is right for ever, also when the replica was deleted; only
-its space stays taken until the reader lets go. A small replica is in a volume, with others: that is not handed over.
+The client verifies every block, as it does over TCP. A sealed chunk is immutable, so the descriptor stays valid after
+the replica is deleted; the space is freed when the client closes it. Descriptors of volumes are never passed, because a
+volume also contains other replicas.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import os
 from collections.abc import Callable
 
 from dfs.chunk.replicas import ChunkStore
-from dfs.chunk.streams import ChunkMeter, Turns
+from dfs.chunk.streams import ChunkMeter, Slots
 from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, ProtocolError
 from dfs.ids import ChunkHandle, id_text
@@ -19,36 +20,36 @@ from dfs.net.auth import Rights
 from dfs.net.blocking import Channel, Received
 from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply
 
-SOCKET_IDLE_S = 300.0  # a peer that asks nothing for so long is let out
-HAND_OVER_TIMEOUT_S = 10.0  # for it to take what it asked for
+SOCKET_IDLE_S = 300.0  # idle timeout of a connection
+HAND_OVER_TIMEOUT_S = 10.0  # timeout for sending a reply
 
 log = get_logger(__name__)
 
 
 class LocalSocketService:
-    """Answers every connection of the local socket; `handle` runs in one thread per connection."""
+    """Serves the local Unix socket. `handle` runs in one thread per connection."""
 
     def __init__(
         self,
         store: ChunkStore,
         check_token: Callable[[bytes, ChunkHandle, Rights], None],
-        reads: Turns,
+        reads: Slots,
         meter: ChunkMeter,
     ) -> None:
-        """`check_token` raises for a token that does not allow it; `reads` gives turns."""
+        """`check_token` raises if a token lacks the required rights. `reads` limits concurrent reads."""
         self._store = store
         self._check_token = check_token
         self._reads = reads
         self._meter = meter
 
     def handle(self, channel: Channel) -> None:
-        """Answer requests until the peer goes, says nothing for too long, or says something else."""
+        """Serve requests until the peer disconnects, times out or sends an unsupported message."""
         try:
             while True:
                 received = channel.receive_request(Deadline.after(SOCKET_IDLE_S))
                 message = received.message
                 if not isinstance(message, OpenReplica) or received.payload_size:
-                    raise ProtocolError(f"a local socket does not answer {type(message).__name__}")
+                    raise ProtocolError(f"the local socket does not accept {type(message).__name__}")
                 try:
                     self._hand_over(channel, received, message)
                 except DfsError as error:
@@ -66,25 +67,25 @@ class LocalSocketService:
         with self._reads, self._store.open(request.handle) as opened:
             if opened.is_shared:
                 raise InvalidArgument(
-                    f"chunk {id_text(request.handle)} shares a file with others; it is read over the network"
+                    f"chunk {id_text(request.handle)} shares a volume file with other chunks; read it over TCP"
                 )
-            footer, fd = opened.footer, _opened_again(opened.fd)
+            footer, fd = opened.footer, _reopen_read_only(opened.fd)
         try:
             reply = OpenReplicaReply(footer.length, footer.crc, footer.checksums)
             channel.send_descriptor(reply, fd, Deadline.after(HAND_OVER_TIMEOUT_S), request_id=received.request_id)
         finally:
             os.close(fd)
         self._meter.handed_over.add("replicas")
-        self._meter.note_client()
+        self._meter.record_client_request()
 
 
-def _opened_again(fd: int) -> int:
-    """Return an open file of its own for the same replica, for reading only.
+def _reopen_read_only(fd: int) -> int:
+    """Reopen a replica read-only, as a separate open file description.
 
-    Whoever shares an open file shares its position and flags (a reader could set O_DIRECT on ours), and ours may be
-    one that can write.
+    A duplicated descriptor would share the offset and flags with the server's (a client could set O_DIRECT on it), and
+    the server's descriptor may be writable.
     """
     try:
         return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
-        raise DiskFailed(f"a replica cannot be opened once more: {error.strerror}") from None
+        raise DiskFailed(f"cannot reopen the replica file: {error.strerror}") from None

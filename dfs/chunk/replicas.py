@@ -1,6 +1,6 @@
-"""What a replica is, what a store of replicas promises, and which replicas came and went since the leader last heard.
+"""Replica types, the chunk store interface, range reads and the queue of replica changes for the leader.
 
-`FileStore` and the `MemoryStore` of tests keep the same promises: both pass tests/contract/test_chunk_store.py.
+`FileStore` and the test double `MemoryStore` both implement the interface and pass tests/contract/test_chunk_store.py.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dfs.net.parts import DiskReport, ReplicaReport
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A sealed chunk that this server holds. `length` bytes with CRC32C `crc`; `published_ms` is wall-clock time."""
+    """A sealed chunk stored on this server: `length` bytes with CRC32C `crc`. `published_ms` is wall-clock time."""
 
     handle: ChunkHandle
     length: int
@@ -36,47 +36,47 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """Bytes of a disk or of all of them. `free` is what chunks may still take: the reserve is already off."""
+    """The capacity and free space of one or more disks, in bytes. `free` excludes the reserve."""
 
     capacity: int
     free: int
 
 
-Pace = Callable[[int], None]  # is told before so many bytes are read; it may wait, or raise to break off
-SpaceProbe = Callable[[Path], Space]  # of a data directory, the reserve still in; raises OSError
+Pace = Callable[[int], None]  # throttle, called with the size of the next read; may block, or raise to abort
+SpaceProbe = Callable[[Path], Space]  # space of a data directory, including the reserve; may raise OSError
 
 
 class ReplicaWriter(Protocol):
-    """One new replica on its way. Nobody sees it before `publish`; used by one thread."""
+    """A replica being written, invisible until `publish`. Not thread-safe."""
 
     def write(self, data: memoryview, checksums: Buffer) -> None:
-        """Append `data` (whole blocks, only the last of a chunk may be short) once its checksum list agrees.
+        """Verify `data` against `checksums` and append it. Only the last block of a chunk may be partial.
 
-        Raise `ChunkCorrupt`, `DiskFull`, `DiskFailed`, `LimitExceeded`, or `InvalidArgument` after a short block.
+        Raise `ChunkCorrupt`, `DiskFull`, `DiskFailed` or `LimitExceeded`, or `InvalidArgument` after a partial block.
         """
 
     def check(self, length: int, crc: int) -> None:
-        """Raise `ChunkCorrupt` or `InvalidArgument` unless exactly these bytes were written."""
+        """Raise `ChunkCorrupt` or `InvalidArgument` unless the data written has this length and CRC."""
 
     def publish(self) -> Replica:
-        """Make the replica durable and visible; it stands in the store's changes before this returns.
+        """Make the replica durable and visible, and record it in the store's `changes`.
 
-        `check` comes first. Raise `DiskFull` or `DiskFailed`; the replica is discarded then.
+        Call `check` first. On `DiskFull` or `DiskFailed`, the replica is discarded.
         """
 
     def discard(self) -> None:
-        """Forget an unpublished replica and leave nothing behind; after `publish` it does nothing."""
+        """Remove all data of an unpublished replica. A no-op after `publish`."""
 
 
 class ReplicaReader(Protocol):
-    """A replica held open: it stays readable until the end of the `with` block, even when it is deleted meanwhile."""
+    """An open replica. It stays readable until the `with` block ends, even if it is deleted concurrently."""
 
-    fd: int  # holds the data, `length` bytes from `start` on; use pread or sendfile only
+    fd: int  # the data is `footer.length` bytes at offset `start`; use only pread or sendfile
     start: int
-    is_shared: bool  # whether the file holds other replicas, too
+    is_shared: bool  # whether the file also contains other replicas
     footer: Footer
-    data: bytes | None  # all of the data, where they were read together with the footer because they are few
-    edges: KnownEdges | None  # shared by all readers; a replica that is no longer held open is forgotten with them
+    data: bytes | None  # the complete data, if it was small enough to be read together with the footer
+    edges: KnownEdges | None  # cached partial-block checksums, shared by all readers while the replica is open
 
     def __enter__(self) -> ReplicaReader: ...
 
@@ -84,56 +84,59 @@ class ReplicaReader(Protocol):
 
 
 class ChunkStore(Protocol):
-    """All replicas of one chunk server; safe to use from any thread."""
+    """The replicas of one chunk server. Thread-safe."""
 
     server_id: ServerId
-    changes: ReplicaChanges  # every replica that came or went, for the heartbeats
+    changes: ReplicaChanges  # added and removed replicas, for the heartbeats
 
     def create(self, handle: ChunkHandle) -> ReplicaWriter:
-        """Begin a new replica. Raise `ChunkExists`, `DiskFull`, `DiskFailed` or `Overloaded`."""
+        """Start writing a new replica. Raise `ChunkExists`, `DiskFull`, `DiskFailed` or `Overloaded`."""
 
     def publish(self, writers: Sequence[ReplicaWriter]) -> None:
-        """Publish several replicas, small ones with one sync for all of a disk.
+        """Publish several replicas. Small replicas on the same disk share one fsync.
 
-        Raise as `ReplicaWriter.publish`: any of them may be published then, and the others are to be discarded.
+        Raise like `ReplicaWriter.publish`. Some replicas may be published by then; the caller must discard the rest.
         """
 
     def adopt(self, path: Path, footer: Footer, *, is_full: bool = False) -> bool:
-        """Let a file that begins with the data of a replica become that replica, whatever stands behind the data.
+        """Convert a file that starts with a replica's data into that replica in place, dropping any trailing bytes.
 
-        False, and nothing done, when the store would not keep such a replica in such a file: write it then. `is_full`:
-        there was no room for that, so any replica is taken. Raise `ChunkExists`, `DiskFull` or `DiskFailed`; after any
-        failure the data are still in the file.
+        Return False and change nothing if the store would not keep this replica in this file; the caller must then copy
+        the data. With `is_full` (there was no space for a copy), a replica of any size is accepted. Raise
+        `ChunkExists`, `DiskFull` or `DiskFailed`; after any failure, the file still contains the data.
         """
 
     def open(self, handle: ChunkHandle) -> ReplicaReader:
-        """Open a replica to read it; raise `ChunkNotFound`, `ChunkCorrupt` (it is quarantined then), `DiskFailed`."""
+        """Open a replica for reading. Raise `ChunkNotFound`, `ChunkCorrupt` (after quarantining it) or `DiskFailed`."""
 
     def replica(self, handle: ChunkHandle) -> Replica | None: ...
 
     def handles(self) -> list[ChunkHandle]:
-        """Return what is held now, ascending."""
+        """Return the handles of all stored replicas in ascending order."""
 
     def delete(self, handle: ChunkHandle) -> bool:
-        """Remove a replica; whether it was there. Either way it is reported as removed.
+        """Delete a replica and return whether it existed. It is reported as removed in either case.
 
-        Raise `DiskFull`, `DiskFailed` or `Overloaded` when that cannot be made durable: it is still there then."""
+        Raise `DiskFull`, `DiskFailed` or `Overloaded` if the deletion cannot be made durable; the replica then remains.
+        """
 
     def verify(self, handle: ChunkHandle, pace: Pace | None = None) -> bool:
-        """Read a replica again and compare every block; a bad one is quarantined. Raise `ChunkNotFound`, also when its
-        file has gone. With a `pace` it is read from the disk, not from memory, at that pace; nothing is kept in memory.
+        """Verify every block of a replica, quarantine it if it is corrupt, and return whether it is intact.
+
+        Raise `ChunkNotFound` if the replica is unknown or its file has vanished. With `pace`, reads are throttled, come
+        from the disk rather than the page cache, and are not left in the cache.
         """
 
     def disks(self) -> tuple[DiskReport, ...]: ...
 
     def space(self) -> Space:
-        """Return the sum over working disks, a device shared by several data directories counted once."""
+        """Return the total space of the healthy disks, counting a device with several data directories once."""
 
     def close(self) -> None: ...
 
 
 class BlockSequence:
-    """The checksum list of a replica being written, and the rules of how it may grow."""
+    """Accumulates the block checksums of a replica being written and validates each append."""
 
     def __init__(self, handle: ChunkHandle) -> None:
         self._handle = handle
@@ -141,59 +144,56 @@ class BlockSequence:
         self.checksums = bytearray()
 
     def check_next(self, size: int) -> None:
-        """Raise unless `size` more bytes may follow."""
+        """Raise unless `size` more bytes may be appended."""
         if self.length % BLOCK_SIZE:
-            raise InvalidArgument(
-                f"chunk {id_text(self._handle)}: data after a short block at {self.length}; only the last may be short"
-            )
+            raise InvalidArgument(f"chunk {id_text(self._handle)}: data follows a short block at offset {self.length}")
         if self.length + size > CHUNK_SIZE_MAX:
-            raise LimitExceeded(f"chunk {id_text(self._handle)} would grow over the limit of {CHUNK_SIZE_MAX} bytes")
+            raise LimitExceeded(f"chunk {id_text(self._handle)} would exceed the limit of {CHUNK_SIZE_MAX} bytes")
 
     def add(self, size: int, checksums: Buffer) -> None:
         self.checksums += checksums
         self.length += size
 
     def check_finished(self, length: int, crc: int) -> None:
-        """Raise unless the bytes so far are the whole chunk: `length` of them with CRC32C `crc`."""
+        """Raise unless the data written so far is exactly `length` bytes with CRC32C `crc`."""
         name = id_text(self._handle)
         if length == 0:
-            raise InvalidArgument(f"chunk {name} is empty; a file without bytes needs no chunk")
+            raise InvalidArgument(f"chunk {name} is empty; a chunk must contain at least one byte")
         if length != self.length:
-            raise InvalidArgument(f"chunk {name}: {self.length} bytes were written, {length} are to be sealed")
+            raise InvalidArgument(f"chunk {name}: expected {length} bytes, but {self.length} were written")
         if combine_blocks(self.checksums, length) != crc:
-            raise ChunkCorrupt(f"chunk {name}: its blocks are sound but do not add up to the CRC it is sealed with")
+            raise ChunkCorrupt(
+                f"chunk {name}: the block checksums are valid but do not combine to the expected chunk CRC"
+            )
 
 
 def ranges_size(handle: ChunkHandle, offsets: Sequence[int], lengths: Sequence[int]) -> int:
-    """Return the bytes of all ranges of a ReadRanges; raise `InvalidArgument` when it asks for what cannot be."""
+    """Return the total size of the ranges in a ReadRanges request; raise `InvalidArgument` if they are invalid."""
     size = sum(lengths)
-    is_sound = len(offsets) == len(lengths) and 0 < len(offsets) <= RANGES_MAX and 0 < size <= RANGES_SIZE_MAX
-    if not is_sound or min(offsets) < 0 or min(lengths) <= 0:
+    is_valid = len(offsets) == len(lengths) and 0 < len(offsets) <= RANGES_MAX and 0 < size <= RANGES_SIZE_MAX
+    if not is_valid or min(offsets) < 0 or min(lengths) <= 0:
         raise InvalidArgument(
-            f"{len(offsets)} ranges of {size} bytes of chunk {id_text(handle)} are asked for; 1 to {RANGES_MAX} that "
-            f"are not empty, of at most {RANGES_SIZE_MAX} bytes in all, can be"
+            f"invalid read of {len(offsets)} ranges ({size} bytes) of chunk {id_text(handle)}: expected 1 to "
+            f"{RANGES_MAX} non-empty ranges of at most {RANGES_SIZE_MAX} bytes in total"
         )
     return size
 
 
-def read_cut_ranges(
-    opened: ReplicaReader, offsets: Sequence[int], lengths: Sequence[int]
-) -> tuple[Buffer, bytes, bytes]:
-    """Return (data, checksums, edges) of ranges as in ReadRangesReply; raise `InvalidArgument` or `DiskFailed`."""
+def read_ranges(opened: ReplicaReader, offsets: Sequence[int], lengths: Sequence[int]) -> tuple[Buffer, bytes, bytes]:
+    """Read ranges and return (data, checksums, edges) for ReadRangesReply; raise `InvalidArgument` or `DiskFailed`."""
     if len(offsets) == 1:
-        return _read_cut_range(opened, offsets[0], lengths[0])
+        return _read_range(opened, offsets[0], lengths[0])
     data, checksums, edges = bytearray(), bytearray(), bytearray()
     for offset, length in zip(offsets, lengths, strict=True):
-        found = _read_cut_range(
-            opened, offset, length
-        )  # whole blocks are behind it: copy what is wanted, and drop them
+        # The view keeps whole blocks alive, so copy the requested bytes and let the blocks be freed.
+        found = _read_range(opened, offset, length)
         data += found[0]
         checksums += found[1]
         edges += found[2]
     return data, bytes(checksums), bytes(edges)
 
 
-def _read_cut_range(opened: ReplicaReader, offset: int, length: int) -> tuple[memoryview, bytes, bytes]:
+def _read_range(opened: ReplicaReader, offset: int, length: int) -> tuple[memoryview, bytes, bytes]:
     start, end = covering(offset, length, opened.footer.length)
     checksums = checksums_of(opened.footer, start, max(end, offset + length) - start)
     known = opened.edges
@@ -208,21 +208,20 @@ def _read_cut_range(opened: ReplicaReader, offset: int, length: int) -> tuple[me
 
 
 def read_bytes(opened: ReplicaReader, offset: int, length: int) -> bytes:
-    """Return exactly these bytes of a replica; raise `DiskFailed`."""
+    """Read exactly `length` bytes of a replica at `offset`; raise `DiskFailed` on an error or a short read."""
     if opened.data is not None:
         return opened.data[offset : offset + length]
     try:
         data = os.pread(opened.fd, length, opened.start + offset)
     except OSError as error:
-        raise DiskFailed(f"a replica cannot be read: {error.strerror}") from None
+        raise DiskFailed(f"cannot read the replica: {error.strerror}") from None
     if len(data) != length:
-        raise DiskFailed(f"the file of a replica ends before byte {opened.start + offset + length}")
+        raise DiskFailed(f"the replica file is truncated: it ends before byte {opened.start + offset + length}")
     return data
 
 
 def checksums_of(footer: Footer, offset: int, length: int) -> bytes:
-    """Return the checksum list of the blocks of [`offset`, +`length`); raise `InvalidArgument` unless it is a range
-    of whole blocks within the chunk."""
+    """Return the block checksums of a range; raise `InvalidArgument` unless it is block-aligned and in bounds."""
     end = offset + length
     is_aligned = offset % BLOCK_SIZE == 0 and (end % BLOCK_SIZE == 0 or end == footer.length)
     if offset < 0 or length <= 0 or end > footer.length or not is_aligned:
@@ -233,15 +232,15 @@ def checksums_of(footer: Footer, offset: int, length: int) -> bytes:
     return footer.checksums[offset // BLOCK_SIZE * CRC_SIZE : block_count(end) * CRC_SIZE]
 
 
-CHANGES_MAX = 50_000  # unacknowledged changes; more cost more than a full report
+CHANGES_MAX = 50_000  # unacknowledged changes; beyond this, a full report is cheaper
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeBatch:
-    """Changes on their way to the leader: the replica that came, or None where it went."""
+    """Replica changes for one heartbeat. Each entry holds the added replica, or None for a removal."""
 
     entries: tuple[tuple[ChunkHandle, Replica | None], ...]
-    corrupt: tuple[ChunkHandle, ...] = ()  # those of `removed` that were found damaged or gone, not deleted
+    corrupt: tuple[ChunkHandle, ...] = ()  # the subset of `removed` that was found corrupt or missing
 
     @property
     def added(self) -> tuple[Replica, ...]:
@@ -253,22 +252,22 @@ class ChangeBatch:
 
 
 class ReplicaChanges:
-    """Collects changes from any thread; one thread takes batches and acknowledges them."""
+    """The queue of unacknowledged replica changes. Any thread may add; one thread sends and acknowledges batches."""
 
     def __init__(self, changes_max: int = CHANGES_MAX) -> None:
         self._changes_max = changes_max
         self._lock = threading.Lock()
         self._pending: dict[ChunkHandle, Replica | None] = {}
         self._must_report = False
-        self._suspect: set[ChunkHandle] = set()  # found bad, and about to be removed for that
-        self._corrupt: set[ChunkHandle] = set()  # of the pending ones that went: found bad
+        self._suspect: set[ChunkHandle] = set()  # found corrupt and about to be removed
+        self._corrupt: set[ChunkHandle] = set()  # pending removals that were caused by corruption
         self._corrupt_count = 0
 
     def published(self, replica: Replica) -> None:
         self._record(replica.handle, replica)
 
     def found_corrupt(self, handle: ChunkHandle) -> None:
-        """Hear that a replica is damaged or gone, before it is told as removed: that is then no deletion."""
+        """Mark a replica as corrupt or missing, so that its upcoming removal is not reported as a deletion."""
         with self._lock:
             if len(self._suspect) < self._changes_max:
                 self._suspect.add(handle)
@@ -278,7 +277,7 @@ class ReplicaChanges:
 
     @property
     def corrupt_count(self) -> int:
-        """Replicas that went because they were found bad, since the start."""
+        """The number of replicas removed as corrupt since startup."""
         with self._lock:
             return self._corrupt_count
 
@@ -298,14 +297,14 @@ class ReplicaChanges:
                     self._corrupt_count += 1
 
     def batch(self, limit: int) -> ChangeBatch:
-        """Return the oldest `limit` unacknowledged changes; the same again until they are acknowledged."""
+        """Return the oldest `limit` changes. They stay queued until they are acknowledged."""
         with self._lock:
             entries = tuple(islice(self._pending.items(), limit))
             corrupt = tuple(handle for handle, _ in entries if handle in self._corrupt) if self._corrupt else ()
             return ChangeBatch(entries, corrupt)
 
     def acknowledge(self, batch: ChangeBatch) -> None:
-        """Drop the changes of `batch`, save those whose replica has changed again since."""
+        """Drop the changes in `batch`, except for replicas that have changed again since."""
         with self._lock:
             for handle, replica in batch.entries:
                 if handle in self._pending and self._pending[handle] is replica:
@@ -313,17 +312,17 @@ class ReplicaChanges:
                     self._corrupt.discard(handle)
 
     def must_report(self) -> bool:
-        """Whether changes were dropped, so that only a full report tells the leader the truth."""
+        """Return whether a full report is needed because the queue overflowed or a report failed."""
         with self._lock:
             return self._must_report
 
     def report_begins(self) -> None:
-        """Forget that a report is due; call before the replicas are listed, so that later changes count anew."""
+        """Clear the full-report flag. Call this before listing the replicas, so that a later overflow sets it again."""
         with self._lock:
             self._must_report = False
 
     def report_failed(self) -> None:
-        """A full report was not acknowledged to its end: it is due again."""
+        """Set the full-report flag again after a report was not completely acknowledged."""
         with self._lock:
             self._must_report = True
 

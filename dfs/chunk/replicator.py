@@ -1,8 +1,8 @@
-"""Fetch chunks from other chunk servers, as the leader ordered: re-replication by pull.
+"""Pull-based re-replication: copy chunks from other chunk servers as ordered by the leader.
 
-The destination verifies every block and the whole chunk against the order; a source that sent bad bytes is made to look
-at its replica, which is the way by which the leader hears of it. Source: GFS (SOSP 2003) section 4.3. Differs: chunks
-are sealed, so a copy needs no lease and no version, its length and CRC say everything.
+The destination verifies every block, and checks the whole chunk against the length and CRC in the order. A source that
+sent corrupt data is asked to verify its replica, and then reports the corruption to the leader. This follows GFS (SOSP
+2003) section 4.3, except that sealed chunks are immutable, so a copy needs no lease or version number.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel, expect
 from dfs.net.parts import COPY_GAVE_WAY, CopyFailure, CopyReplica
 
-PIECE_SIZE = 1024 * 1024  # bytes asked for at a time
-IN_FLIGHT_MAX = 4  # pieces that a source was asked for and has not sent: it never waits for our next word
-STALL_S = 15.0  # for one piece; a source that is slower is as good as none
-VERIFY_TIMEOUT_S = 30.0  # for a source to look at its replica again
-SOURCES_MAX = 16  # of one order; the rest of a longer list is not asked
-WAIT_S = 0.2  # how late a change of the rate limit may be noticed
-YIELD_FACTOR = 1.0  # for so many times as a piece took, a copy that is not urgent rests while clients are served here
-IDLE_WAIT_S = 60.0  # between two looks of a copier without work at `stop`; `close` wakes it at once
-HELD_WAIT_S = 1.0  # between two looks at orders that wait until fewer clients are served here
+PIECE_SIZE = 1024 * 1024  # bytes per read request
+IN_FLIGHT_MAX = 4  # pipelined read requests per copy, so that the source never waits for the next one
+STALL_S = 15.0  # timeout per piece; a slower source is treated as failed
+VERIFY_TIMEOUT_S = 30.0  # timeout for a source to verify its replica
+SOURCES_MAX = 16  # sources tried per order; the rest are ignored
+WAIT_S = 0.2  # maximum delay before a change of the rate limit takes effect
+YIELD_FACTOR = 1.0  # while clients are active, a non-urgent copy pauses for this multiple of each piece's transfer time
+IDLE_WAIT_S = 60.0  # interval at which an idle worker checks `stop`; `close` wakes it immediately
+DEFERRED_WAIT_S = 1.0  # interval for rechecking orders that are deferred while clients are active
 
-_WHOLE_ORDER = (errors.TokenExpired, errors.TokenInvalid)  # no other source will take it: sign anew
+_TOKEN_ERRORS = (errors.TokenExpired, errors.TokenInvalid)  # every source would reject this token
 
 log = get_logger(__name__)
 
 
 class Replicator:
-    """Copies what the queue holds; `run` is the root of each of `COPIERS` threads, `run_once` for tests."""
+    """Executes copy orders. `run` is the main loop of each of the `COPY_WORKERS` threads; `run_once` is for tests."""
 
     def __init__(
         self,
@@ -58,12 +58,12 @@ class Replicator:
         self._peers = PeerConnections(key)
         self._own_address = own_address
         self._bucket = TokenBucket()
-        self._lock = threading.Lock()  # of the bucket and the channels
+        self._lock = threading.Lock()  # protects the bucket and the channels
         self._channels: set[Channel] = set()
         self._closing = threading.Event()
 
     def limit_rate(self, rate_max: int) -> None:
-        """Fetch at most so many bytes per second for copies that are not urgent; 0 = no limit."""
+        """Limit non-urgent copies to `rate_max` bytes per second; 0 is unlimited."""
         with self._lock:
             if rate_max != self._bucket.rate:
                 self._bucket.set_rate(rate_max, SYSTEM_CLOCK.monotonic())
@@ -71,20 +71,20 @@ class Replicator:
     # --- threads ------------------------------------------------------------------------------------------
 
     def run_once(self) -> int:
-        """Carry out all that waits now; return how many chunks were copied."""
+        """Execute all queued orders, and return the number of chunks copied."""
         count = 0
         while not self._closing.is_set() and (job := self.queue.take()) is not None:
             count += self._perform(job)
         return count
 
     def run(self, stop: threading.Event) -> None:
-        """Serve as the root of a thread until `stop`."""
+        """Execute orders until `stop` is set or the replicator is closed."""
         while not (stop.is_set() or self._closing.is_set()):
             if (job := self.queue.take(IDLE_WAIT_S)) is not None:
                 self._perform(job)
 
     def close(self) -> None:
-        """Break off what is under way (nothing of it stays) and close the connections."""
+        """Abort the copies in progress, discarding their data, and close the connections."""
         self._closing.set()
         self.queue.close()
         with self._lock:
@@ -95,7 +95,7 @@ class Replicator:
     # --- one order ----------------------------------------------------------------------------------------
 
     def _perform(self, job: CopyJob) -> bool:
-        """Carry out one order and report how it ended; return whether a chunk was copied."""
+        """Execute one order and record its result. Return whether a chunk was copied."""
         order = job.order
         try:
             was_copied = self._copy(job)
@@ -105,7 +105,7 @@ class Replicator:
             return False
         except Exception:
             log.exception("copy_failed", handle=order.handle)
-            self.queue.done(job, "internal", "the copier met a bug; see the log of this chunk server")
+            self.queue.done(job, "internal", "internal error during the copy; see the log of this chunk server")
             return False
         self.queue.done(job)
         return was_copied
@@ -115,31 +115,31 @@ class Replicator:
         if self._is_held(order):
             return False
         reasons: list[str] = []
-        last: errors.DfsError = errors.ChunkNotFound("the order named no source but this server itself")
+        last: errors.DfsError = errors.ChunkNotFound("the copy order lists no source other than this server")
         for source in order.sources[:SOURCES_MAX]:
             if source == self._own_address:
                 continue
-            self._check_wanted(job)
+            self._check_not_cancelled(job)
             try:
                 self._copy_from(source, job)
             except _NotStoredError as failure:
                 raise failure.error from None
-            except _WHOLE_ORDER:
+            except _TOKEN_ERRORS:
                 raise
             except errors.DfsError as error:
-                self._check_wanted(job)
+                self._check_not_cancelled(job)
                 log.info("source_failed", handle=order.handle, source=source, code=error.code, reason=error.message)
                 reasons.append(error.message if source in error.message else f"{source}: {error.message}")
                 last = error
                 if isinstance(error, (errors.ChunkCorrupt, errors.StaleReplica)):
-                    self._accuse(source, order)
+                    self._request_verification(source, order)
             else:
                 log.info("chunk_copied", handle=order.handle, source=source, size=order.length, urgent=job.is_urgent)
                 return True
         raise type(last)("; ".join(reasons) or last.message)
 
     def _is_held(self, order: CopyReplica) -> bool:
-        """Whether the chunk is here already, which is told to the leader once more; raise when it is another one."""
+        """Return whether the chunk is already stored, and report it again if so. Raise if its length or CRC differs."""
         held = self._store.replica(order.handle)
         if held is None:
             return False
@@ -147,29 +147,31 @@ class Replicator:
         if (held.length, held.crc) != (order.length, order.crc):
             raise errors.ChunkExists(
                 f"this server holds chunk {id_text(order.handle)} with {held.length} bytes and CRC {held.crc:08x}, not "
-                f"{order.length} and {order.crc:08x}; that replica has to go first"
+                f"{order.length} and {order.crc:08x}; that replica must be deleted first"
             )
         log.info("copy_held_already", handle=order.handle)
-        if self._store.replica(order.handle) is None:  # it went while we spoke of it: that must be heard last
+        if self._store.replica(order.handle) is None:  # deleted concurrently: the removal must be reported last
             self._store.changes.removed(order.handle)
-            raise errors.ChunkNotFound(f"the replica of chunk {id_text(order.handle)} went away; order the copy again")
+            raise errors.ChunkNotFound(
+                f"the replica of chunk {id_text(order.handle)} was removed concurrently; retry the copy"
+            )
         return True
 
-    def _check_wanted(self, job: CopyJob) -> None:
+    def _check_not_cancelled(self, job: CopyJob) -> None:
         if job.is_cancelled:
-            raise errors.ChunkNotFound("the chunk is to be deleted here; its copy was broken off")
+            raise errors.ChunkNotFound("copy aborted: the chunk is to be deleted from this server")
         if self._closing.is_set():
-            raise errors.ChunkNotFound("this chunk server is being stopped; its copy was broken off")
+            raise errors.ChunkNotFound("copy aborted: this chunk server is shutting down")
 
     def _copy_from(self, source: str, job: CopyJob) -> None:
-        with _stored_errors_marked():
+        with _wrap_store_errors():
             writer = self._store.create(job.order.handle)
         try:
             self._fetch(source, job, writer)
-            self._check_wanted(job)
+            self._check_not_cancelled(job)
             writer.check(job.order.length, job.order.crc)
             self.queue.fetched(job)
-            with _stored_errors_marked():
+            with _wrap_store_errors():
                 writer.publish()
         finally:
             writer.discard()
@@ -177,7 +179,7 @@ class Replicator:
     # --- one source ---------------------------------------------------------------------------------------
 
     def _fetch(self, source: str, job: CopyJob, writer: ReplicaWriter) -> None:
-        """Bring all bytes of the chunk from one source into `writer`."""
+        """Read the whole chunk from one source into `writer`."""
         length = job.order.length
         buffer = memoryview(bytearray(min(PIECE_SIZE, length)))
         with self._channel(source) as channel:
@@ -194,12 +196,12 @@ class Replicator:
                 begun_s = SYSTEM_CLOCK.monotonic()
                 self._receive_piece(channel, job.order, piece, writer)
                 got += len(piece)
-                self._check_wanted(job)
+                self._check_not_cancelled(job)
                 if got < length and not job.is_urgent and self._is_serving_clients():
                     self._closing.wait(min(WAIT_S, YIELD_FACTOR * (SYSTEM_CLOCK.monotonic() - begun_s)))
 
     def _may_fetch(self, job: CopyJob, size: int, *, may_wait: bool) -> bool:
-        """Whether the rate limit lets `size` bytes come now; with `may_wait` return only when it does."""
+        """Return whether the rate limit allows `size` more bytes. With `may_wait`, block until it does."""
         while not job.is_urgent:
             with self._lock:
                 pause_s = self._bucket.take(size, SYSTEM_CLOCK.monotonic())
@@ -208,7 +210,7 @@ class Replicator:
             if not may_wait:
                 return False
             self._closing.wait(min(pause_s, WAIT_S))
-            self._check_wanted(job)
+            self._check_not_cancelled(job)
         return True
 
     @staticmethod
@@ -217,8 +219,10 @@ class Replicator:
         received = channel.receive(deadline)
         try:
             reply = expect(received.message, m.ReadChunkReply)
-        except errors.InvalidArgument as error:  # the range is right for the ordered length
-            raise errors.StaleReplica(f"{channel.address} holds another chunk than ordered: {error.message}") from None
+        except errors.InvalidArgument as error:  # the range is valid for the length in the order
+            raise errors.StaleReplica(
+                f"{channel.address} has a replica of a different length: {error.message}"
+            ) from None
         if (reply.chunk_length, reply.chunk_crc) != (order.length, order.crc):
             raise errors.StaleReplica(
                 f"the replica of chunk {id_text(order.handle)} at {channel.address} has {reply.chunk_length} bytes and "
@@ -229,16 +233,16 @@ class Replicator:
                 f"{channel.address} answered a read of {len(piece)} bytes with {received.payload_size}"
             )
         channel.receive_into(piece, deadline)
-        with _stored_errors_marked():
+        with _wrap_store_errors():
             writer.write(piece, reply.checksums)
 
     @contextlib.contextmanager
     def _channel(self, source: str) -> Iterator[Channel]:
-        """Lend a connection; it is kept for the next copy only when it stands between two requests."""
+        """Borrow a connection. It returns to the pool only if the block completes without an error."""
         channel = self._peers.take(source, Deadline.after(STALL_S))
         with self._lock:
             self._channels.add(channel)
-        if self._closing.is_set():  # `close` came too early to interrupt this one
+        if self._closing.is_set():  # `close` ran before this channel was registered
             channel.interrupt()
         is_clean = False
         try:
@@ -252,8 +256,8 @@ class Replicator:
             else:
                 channel.close()
 
-    def _accuse(self, source: str, order: CopyReplica) -> None:
-        """Make a source look at its replica; a bad one goes to its quarantine, and the leader hears of that."""
+    def _request_verification(self, source: str, order: CopyReplica) -> None:
+        """Ask a source to verify its replica. If it is corrupt, the source quarantines it and informs the leader."""
         deadline = Deadline.after(VERIFY_TIMEOUT_S)
         try:
             with self._channel(source) as channel:
@@ -266,7 +270,7 @@ class Replicator:
 
 
 class _NotStoredError(Exception):
-    """This server could not store the copy: no other source changes that."""
+    """This server could not store the copy, so trying another source would not help."""
 
     def __init__(self, error: errors.DfsError) -> None:
         super().__init__(error.message)
@@ -274,32 +278,32 @@ class _NotStoredError(Exception):
 
 
 @contextlib.contextmanager
-def _stored_errors_marked() -> Iterator[None]:
-    """Tell this server's own failures from those that a source sends under the same names."""
+def _wrap_store_errors() -> Iterator[None]:
+    """Wrap local store errors, to distinguish them from errors of the same type sent by a source."""
     try:
         yield
     except errors.ChunkCorrupt:
-        raise  # bad bytes are the source's doing
+        raise  # corrupt data is the source's fault
     except errors.DfsError as error:
         raise _NotStoredError(error) from error
 
 
-COPIERS = 12  # copies under way at the same time: small ones wait for a sync most of the time, and share it
-ORDINARY_MAX = COPIERS - 4  # of them not urgent: slowed down by the rate limit, they must not make an urgent one wait
-LARGE_SIZE = 1024 * 1024  # bytes of a chunk above which moving them takes longer than the sync
-LARGE_MAX = 4  # large chunks being fetched; more make disks seek and take little time off
-GENTLE_MAX = 2  # ordinary copies under way while clients read or write here
-GENTLE_LARGE_MAX = 1  # likewise of large chunks being fetched
-ORDINARY_LARGE_MAX = LARGE_MAX - 1  # an ordinary large copy begins only while fewer large ones are being fetched
-LOW_WATER = 64  # waiting orders below which the leader should hear that there is room for more
-FAILURE_TEXT_MAX = 500  # characters of a failure's reason
+COPY_WORKERS = 12  # concurrent copies; small copies mostly wait for an fsync, which they share
+ORDINARY_MAX = COPY_WORKERS - 4  # limit on non-urgent copies, which are rate-limited and must not block urgent ones
+LARGE_SIZE = 1024 * 1024  # chunk size above which the transfer takes longer than the fsync
+LARGE_MAX = 4  # concurrent transfers of large chunks; more add disk seeks for little gain
+THROTTLED_MAX = 2  # limit on non-urgent copies while clients are active
+THROTTLED_LARGE_MAX = 1  # limit on large transfers for starting a non-urgent one while clients are active
+ORDINARY_LARGE_MAX = LARGE_MAX - 1  # the same limit while no clients are active
+LOW_WATER = 64  # with fewer queued orders, an early heartbeat asks the leader for more
+FAILURE_TEXT_MAX = 500  # maximum characters in a failure reason
 
 
 @dataclass(slots=True, eq=False)
 class CopyJob:
-    """One order. `is_urgent` and `is_cancelled` may change while it is under way.
+    """A copy order and its state. `is_urgent` and `is_cancelled` may change while the copy runs.
 
-    `is_fetched`: all bytes came, and only its sync is awaited, beside which others can be fetched.
+    `is_fetched` means that all data has arrived and only the fsync remains, so another transfer can start.
     """
 
     order: CopyReplica
@@ -314,17 +318,17 @@ class CopyJob:
 
 @dataclass(frozen=True, slots=True)
 class CopyStatus:
-    """What the leader is told: copies that wait or are under way, and failures that it did not acknowledge yet."""
+    """The copy state for a heartbeat: queued and running copies, and unacknowledged failures."""
 
     copying: tuple[ChunkHandle, ...]
     failures: tuple[CopyFailure, ...]
 
 
 class CopyQueue:
-    """At most `COPIES_WAITING_MAX` orders, each chunk once. Safe in any thread."""
+    """A queue of at most `COPIES_WAITING_MAX` copy orders, one per chunk. Thread-safe."""
 
     def __init__(self, is_serving_clients: Callable[[], bool] = lambda: False) -> None:
-        """`is_serving_clients`: whether ordinary copies should give way now."""
+        """`is_serving_clients` returns whether non-urgent copies should currently yield to client I/O."""
         self._is_serving_clients = is_serving_clients
         self._on_low: Callable[[], None] = lambda: None
         self._changed = threading.Condition()
@@ -336,7 +340,7 @@ class CopyQueue:
     # --- the leader's side --------------------------------------------------------------------------------
 
     def add(self, orders: Iterable[CopyReplica]) -> None:
-        """Take orders in. A repeated one is no second; it brings fresh sources and a fresh token to one that waits."""
+        """Enqueue orders. A repeated order is not duplicated; it refreshes the sources and token of a queued one."""
         with self._changed:
             for order in orders:
                 self._add(order)
@@ -344,7 +348,7 @@ class CopyQueue:
                 self._changed.notify_all()
 
     def close(self) -> None:
-        """Let nobody wait for an order any more."""
+        """Wake all workers, and stop `take` from blocking."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
@@ -358,28 +362,28 @@ class CopyQueue:
         if waiting is not None:
             waiting.order = order
             waiting.is_urgent |= order.is_urgent
-        elif len(self._waiting) + len(self._running) < m.COPIES_WAITING_MAX or self._made_room(order):
-            self._failures.pop(order.handle, None)  # of an earlier order; this one has yet to fail
+        elif len(self._waiting) + len(self._running) < m.COPIES_WAITING_MAX or self._evict_for(order):
+            self._failures.pop(order.handle, None)  # any recorded failure belongs to an earlier order
             self._waiting[order.handle] = CopyJob(order, order.is_urgent)
         else:
-            log.debug("copy_not_taken", handle=order.handle, waiting=len(self._waiting))  # the leader repeats it
+            log.debug("copy_not_taken", handle=order.handle, waiting=len(self._waiting))  # the leader resends it
 
-    def _made_room(self, order: CopyReplica) -> bool:
-        """Give up the youngest ordinary order for an urgent one."""
+    def _evict_for(self, order: CopyReplica) -> bool:
+        """Evict the newest non-urgent order in favour of an urgent one. Return whether an order was evicted."""
         ordinary = [job for job in self._waiting.values() if not job.is_urgent]
         if not order.is_urgent or not ordinary:
             return False
-        given_up = ordinary[-1].order
-        del self._waiting[given_up.handle]
-        self._fail(given_up.handle, COPY_GAVE_WAY, "gave way to an urgent copy; order it again")
+        evicted = ordinary[-1].order
+        del self._waiting[evicted.handle]
+        self._fail(evicted.handle, COPY_GAVE_WAY, "preempted by an urgent copy; retry later")
         return True
 
     def cancel(self, handles: Iterable[ChunkHandle]) -> None:
-        """Hear that chunks are to be deleted: their copies end, and leave nothing."""
+        """Cancel the queued and running copies of chunks that are to be deleted."""
         with self._changed:
             for handle in handles:
                 if self._waiting.pop(handle, None) is not None:
-                    self._fail(handle, "chunk_not_found", "the chunk is to be deleted here; its copy was not begun")
+                    self._fail(handle, "chunk_not_found", "copy cancelled: the chunk is to be deleted from this server")
                 elif (running := self._running.get(handle)) is not None:
                     running.is_cancelled = True
 
@@ -391,24 +395,24 @@ class CopyQueue:
             )
 
     def acknowledge(self, failures: Iterable[CopyFailure]) -> None:
-        """Forget failures that the leader has heard of, save those of which there is newer word."""
+        """Drop the failures that the leader has acknowledged, unless a newer failure has replaced them."""
         with self._changed:
             for failure in failures:
                 if self._failures.get(failure.handle) is failure:
                     del self._failures[failure.handle]
 
     def when_low(self, call: Callable[[], None]) -> None:
-        """Let `call` be called, in any thread, whenever a copy has ended and fewer than LOW_WATER orders wait."""
+        """Register a callback that a worker invokes when a copy ends with fewer than LOW_WATER orders queued."""
         self._on_low = call
 
-    # --- the copiers' side --------------------------------------------------------------------------------
+    # --- the workers' side --------------------------------------------------------------------------------
 
     def take(self, wait_s: float = 0.0) -> CopyJob | None:
-        """Return the next job, waiting for one for `wait_s`; it is under way until `done`."""
+        """Return the next job, or None after waiting up to `wait_s`. The job counts as running until `done`."""
         with self._changed:
             job = self._next()
             if job is None and wait_s and not self._is_closed:
-                self._changed.wait(min(wait_s, HELD_WAIT_S) if self._waiting else wait_s)
+                self._changed.wait(min(wait_s, DEFERRED_WAIT_S) if self._waiting else wait_s)
                 job = self._next()
             if job is not None:
                 del self._waiting[job.order.handle]
@@ -417,10 +421,10 @@ class CopyQueue:
 
     def _next(self) -> CopyJob | None:
         running = self._running.values()
-        is_gentle = self._is_serving_clients()
+        is_throttled = self._is_serving_clients()
         large_count = sum(job.is_large and not job.is_fetched for job in running)
-        large_max = GENTLE_LARGE_MAX if is_gentle else ORDINARY_LARGE_MAX
-        may_be_ordinary = sum(not job.is_urgent for job in running) < (GENTLE_MAX if is_gentle else ORDINARY_MAX)
+        large_max = THROTTLED_LARGE_MAX if is_throttled else ORDINARY_LARGE_MAX
+        may_be_ordinary = sum(not job.is_urgent for job in running) < (THROTTLED_MAX if is_throttled else ORDINARY_MAX)
         found: CopyJob | None = None
         for handle, job in self._waiting.items():
             if handle in self._running:
@@ -434,14 +438,14 @@ class CopyQueue:
         return found
 
     def fetched(self, job: CopyJob) -> None:
-        """Hear that all bytes of a job came; another large one may begin while it is synced."""
+        """Record that all data of a job has arrived, so that another large transfer can start during its fsync."""
         with self._changed:
             job.is_fetched = True
             if job.is_large:
                 self._changed.notify_all()
 
     def done(self, job: CopyJob, code: str = "", text: str = "") -> None:
-        """Hear that a job has ended; with a `code` it failed."""
+        """Record that a job has finished. A non-empty `code` means that it failed."""
         with self._changed:
             del self._running[job.order.handle]
             if code:
@@ -454,5 +458,5 @@ class CopyQueue:
     def _fail(self, handle: ChunkHandle, code: str, text: str) -> None:
         self._failures.pop(handle, None)
         if len(self._failures) >= m.COPIES_WAITING_MAX:
-            del self._failures[next(iter(self._failures))]  # the leader misses it in `copying`, and may order it again
+            del self._failures[next(iter(self._failures))]  # the leader sees it missing from `copying` and can retry
         self._failures[handle] = CopyFailure(handle, code, text[:FAILURE_TEXT_MAX])

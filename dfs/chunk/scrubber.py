@@ -1,7 +1,7 @@
-"""Verify all replicas again and again, at leisure: damage that no reader meets is found while there are other copies.
+"""Background scrubbing: verify all replicas periodically, to find corruption while intact replicas still exist.
 
-A lap goes by ascending handle at the configured rate, then rests until the period since its beginning has passed. It
-stands aside while the server is busy. Source: Swift's object auditor.
+A pass visits the replicas in handle order at the configured rate. The next pass starts one period after the start of
+the previous one. The scrubber yields while the server is busy. The design follows Swift's object auditor.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net.parts import ScrubStatus
 
-FILE_COST = 64 * 1024  # bytes of the rate that opening a replica counts for: many small ones make a disk seek
-BUSY_STREAMS = 4  # chunks moving in or out from which on the server counts as busy
-BUSY_WAIT_MAX_S = 30.0  # longest wait for one replica on a busy server: a lap ends under any load
-SAVE_EVERY_S = 60.0  # so much of a lap is done again after a crash
-WAIT_S = 0.2  # how late a stop may be noticed
-REST_STEP_S = 5.0  # how late a lap may begin
+FILE_COST = 64 * 1024  # bytes charged against the rate for opening a replica, to account for seeks
+BUSY_STREAMS = 4  # the server counts as busy with this many active reads and writes
+BUSY_WAIT_MAX_S = 30.0  # maximum wait per replica on a busy server, so that a pass finishes under any load
+SAVE_EVERY_S = 60.0  # interval for saving the position; at most this much work is repeated after a crash
+WAIT_S = 0.2  # interval for rechecking the load and the rate limit
+DUE_CHECK_S = 5.0  # interval for checking whether the next pass is due
 
 log = get_logger(__name__)
 
 
 @dataclass(eq=False)
 class Scrubber:
-    """The walk of one chunk server; `run` is the root of a thread, `run_once` finishes the present lap."""
+    """The scrubber of one chunk server. `run` is the thread's main loop; `run_once` finishes the current pass."""
 
     store: ChunkStore
     files: PositionFiles
     _: KW_ONLY
-    period_s: float  # of a lap; 0: never
+    period_s: float  # time between the starts of two passes; 0 disables scrubbing
     rate: int  # bytes per second
     active_streams: Callable[[], int]
     clock: Clock = SYSTEM_CLOCK
-    wait: Callable[[threading.Event, float], bool] = threading.Event.wait  # passes the time of `clock`
+    wait: Callable[[threading.Event, float], bool] = threading.Event.wait  # sleeps in the time of `clock`
 
     def __post_init__(self) -> None:
         self._stop = threading.Event()
@@ -54,12 +54,12 @@ class Scrubber:
         self._position = ScrubPosition()
         self._is_loaded = False
         self._saved_s = self.clock.monotonic()
-        self._patience_s = 0.0  # left for the present replica
+        self._busy_wait_left_s = 0.0  # remaining busy-wait allowance for the current replica
         self._verified_count = self._verified_size = 0
         self._progress = 0.0
 
     def status(self) -> ScrubStatus:
-        """Tell how far it is, for a heartbeat; from any thread."""
+        """Return the scrub progress for a heartbeat. May be called from any thread."""
         return ScrubStatus(
             self._verified_count,
             self._verified_size,
@@ -71,13 +71,13 @@ class Scrubber:
     # --- the thread ---------------------------------------------------------------------------------------
 
     def run(self, stop: threading.Event) -> None:
-        """Serve as the root of a thread until `stop`."""
+        """Run scrub passes until `stop` is set."""
         if not self.period_s:
-            log.warning("scrubbing_off", reason="scrub_period = 0 s: damage is found by readers only")
+            log.warning("scrubbing_off", reason="scrub_period = 0 s: corruption is detected only by reads")
             return
         self._stop = stop
         pause_s = 0.0
-        while not stop.wait(min(pause_s, REST_STEP_S)):
+        while not stop.wait(min(pause_s, DUE_CHECK_S)):
             try:
                 if (pause_s := self.due_in_s()) <= 0:
                     self.run_once()
@@ -85,20 +85,21 @@ class Scrubber:
                 break
             except Exception:
                 log.exception("scrub_failed")
-                pause_s = REST_STEP_S
+                pause_s = DUE_CHECK_S
         self._save()
 
     def due_in_s(self) -> float:
-        """Return the seconds until a lap begins or goes on; 0.0 when that is now."""
+        """Return the seconds until a pass should start or resume, or 0.0 if it is due."""
         self._load()
         now_ms = self.clock.wall_ms()
         if self._position.lap_began_ms or not self._position.last_began_ms:
             return 0.0
         began_ms = self._position.last_began_ms = min(self._position.last_began_ms, now_ms)
-        return max(0.0, self.period_s - (now_ms - began_ms) / 1000)  # a clock that was set back costs a period at most
+        # A backward clock step delays by at most one period.
+        return max(0.0, self.period_s - (now_ms - began_ms) / 1000)
 
     def run_once(self) -> int:
-        """Verify what is left of the present lap, or a whole new one; return how many bad replicas came to light."""
+        """Finish the current pass or run a new one, and return the number of corrupt replicas found."""
         self._load()
         position, bad_before = self._position, self.store.changes.corrupt_count
         if not position.lap_began_ms:
@@ -136,24 +137,24 @@ class Scrubber:
     # --- one replica --------------------------------------------------------------------------------------
 
     def _verify(self, handle: ChunkHandle) -> None:
-        self._patience_s = BUSY_WAIT_MAX_S
+        self._busy_wait_left_s = BUSY_WAIT_MAX_S
         held = self.store.replica(handle)
         if held is None:
-            return  # deleted since the lap began
+            return  # deleted since the pass started
         try:
             self._pace(FILE_COST)
             if not self.store.verify(handle, self._pace):
                 log.warning("scrub_found_damage", handle=handle)
         except ChunkNotFound as error:
-            if "vanished" in error.details:  # else it was deleted at this moment
+            if "vanished" in error.details:  # otherwise it was deleted concurrently
                 log.warning("scrub_found_damage", handle=handle, reason=error.message)
             return
-        except DfsError as error:  # its disk is out of use, or too many files are open
+        except DfsError as error:  # the disk has failed, or too many files are open
             log.warning("replica_not_verified", handle=handle, code=error.code, reason=error.message)
             return
         except _StoppedError:
             raise
-        except Exception:  # one replica must not keep the lap from all that come after it
+        except Exception:  # one replica must not block the rest of the pass
             log.exception("replica_not_verified", handle=handle)
             return
         self._verified_count += 1
@@ -165,9 +166,9 @@ class Scrubber:
         while True:
             if self.wait(self._stop, pause_s):
                 raise _StoppedError
-            if self._patience_s > 0 and self.active_streams() >= BUSY_STREAMS:
+            if self._busy_wait_left_s > 0 and self.active_streams() >= BUSY_STREAMS:
                 pause_s = WAIT_S
-                self._patience_s -= WAIT_S
+                self._busy_wait_left_s -= WAIT_S
             elif not (pause_s := min(self._bucket.take(size, self.clock.monotonic()), WAIT_S)):
                 return
 
@@ -186,7 +187,7 @@ class Scrubber:
 
 
 class _StoppedError(Exception):
-    """The daemon ends in the middle of a lap."""
+    """The daemon is shutting down during a pass."""
 
 
 POSITION_FILE = "scrub.json"
@@ -194,11 +195,11 @@ SIZE_MAX = 4096  # bytes
 
 
 class ScrubPosition(msgspec.Struct):
-    """A walk over all replicas by ascending handle. Times are milliseconds since 1970, 0 = never."""
+    """The persistent state of the scrubber. A lap is one pass. Times are Unix milliseconds; 0 means never."""
 
-    verified: str = ""  # handle of the last replica that was verified in this lap, in hex; "" = none
-    lap_began_ms: int = 0  # 0 between two laps
-    last_began_ms: int = 0  # when the last whole lap began
+    verified: str = ""  # hex handle of the last replica verified in this pass, or ""
+    lap_began_ms: int = 0  # 0 between passes
+    last_began_ms: int = 0  # start of the last completed pass
     last_ended_ms: int = 0
     saved_ms: int = 0
 
@@ -207,19 +208,19 @@ _DECODER: msgspec.json.Decoder[ScrubPosition] = msgspec.json.Decoder(ScrubPositi
 
 
 class PositionFiles:
-    """The position in `scrub.json` of each data directory that works now (`folders`), so that a restart goes on there.
+    """Stores the scrub position in `scrub.json` in each healthy data directory, so that a restart resumes the pass.
 
-    The youngest that can be read counts. It is not synced and may be lost: then the lap begins anew. Never raises.
+    The newest readable file wins. The files are not fsynced; if all are lost, the pass starts over. Never raises.
     """
 
-    def __init__(self, folders: Callable[[], Iterable[Path]]) -> None:
-        self._folders = folders
+    def __init__(self, directories: Callable[[], Iterable[Path]]) -> None:
+        self._directories = directories
 
     def load(self) -> ScrubPosition:
-        """Return the youngest position that can be read, or that of a walk which never began."""
+        """Return the newest readable position, or the initial position if there is none."""
         found = [ScrubPosition()]
-        for folder in self._folders():
-            path = folder / POSITION_FILE
+        for directory in self._directories():
+            path = directory / POSITION_FILE
             try:
                 with path.open("rb") as file:
                     position = _DECODER.decode(file.read(SIZE_MAX))
@@ -234,34 +235,34 @@ class PositionFiles:
 
     def save(self, position: ScrubPosition) -> None:
         content = msgspec.json.encode(position)
-        for folder in self._folders():
-            draft = folder / (POSITION_FILE + ".new")
+        for directory in self._directories():
+            temporary = directory / (POSITION_FILE + ".new")
             try:
-                draft.write_bytes(content)
-                draft.rename(folder / POSITION_FILE)
-            except OSError as error:  # a full disk does no harm here, a broken one shows elsewhere
-                log.debug("scrub_position_not_saved", folder=folder, reason=error)
+                temporary.write_bytes(content)
+                temporary.rename(directory / POSITION_FILE)
+            except OSError as error:  # harmless on a full disk; other code detects a broken disk
+                log.debug("scrub_position_not_saved", folder=directory, reason=error)
 
 
 VERIFY_PIECE_SIZE = 16 * BLOCK_SIZE  # bytes read at a time
 
 
-def find_damage(opened: ReplicaReader, pace: Pace | None) -> str:
-    """Return what is wrong with the data of an open replica, `""` when nothing is; raise `OSError`."""
+def find_corruption(opened: ReplicaReader, pace: Pace | None) -> str:
+    """Verify an open replica and return a description of any corruption, or `""`. May raise `OSError`."""
     fd, footer = opened.fd, opened.footer
     if combine_blocks(footer.checksums, footer.length) != footer.crc:
-        return "its block checksums do not add up to the chunk's"
+        return "the block checksums do not combine to the chunk CRC"
     if pace is not None:
-        drop_pages(fd, opened.start, footer.length)  # what memory still holds says nothing about the disk
+        drop_pages(fd, opened.start, footer.length)  # verify the disk, not the page cache
     buffer = memoryview(bytearray(min(VERIFY_PIECE_SIZE, footer.length)))
     for offset in range(0, footer.length, len(buffer)):
         piece = buffer[: min(len(buffer), footer.length - offset)]
         if pace is not None:
             pace(len(piece))
         if os.preadv(fd, [piece], opened.start + offset) != len(piece):
-            return f"its file ends before byte {offset + len(piece)}"
+            return f"the file is truncated: it ends before byte {offset + len(piece)}"
         if (bad := first_bad_block(piece, checksums_of(footer, offset, len(piece)))) is not None:
             return f"the block at {offset + bad * BLOCK_SIZE} does not match its checksum"
         if pace is not None:
-            drop_pages(fd, opened.start + offset, len(piece))  # readers need the memory more
+            drop_pages(fd, opened.start + offset, len(piece))  # leave the page cache to client reads
     return ""

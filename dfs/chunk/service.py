@@ -1,7 +1,7 @@
-"""What a chunk server answers: the request loop of one connection.
+"""The request loop of a chunk server connection.
 
-One reply goes out for each request. A refused chunk is answered at once; the rest of it is then skipped, whether its
-writer notices and stops or sends everything. So pooled connections survive refusals.
+Each request gets exactly one reply. A rejected chunk write is answered immediately and the rest of the chunk is
+skipped, whether the writer stops early or sends everything. Pooled connections therefore survive rejections.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dfs.chunk.chain import STALL_MAX_S, ChunkTransfer, PeerConnections, Upstrea
 from dfs.chunk.disk import Disk
 from dfs.chunk.heartbeat import ClusterFacts
 from dfs.chunk.local_socket import LocalSocketService
-from dfs.chunk.replicas import ChunkStore, ReplicaReader, checksums_of, ranges_size, read_bytes, read_cut_ranges
+from dfs.chunk.replicas import ChunkStore, ReplicaReader, checksums_of, ranges_size, read_bytes, read_ranges
 from dfs.chunk.streams import (
     BUFFER_SIZE,
     RANGES_MEMORY_MAX,
@@ -25,8 +25,8 @@ from dfs.chunk.streams import (
     STREAMS_MAX,
     ByteBudget,
     ChunkMeter,
+    Slots,
     Streams,
-    Turns,
 )
 from dfs.chunk.tails.service import TAIL_MESSAGES, TailService
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
@@ -37,13 +37,12 @@ from dfs.net import messages as m
 from dfs.net.auth import ClusterKey, Rights, check_token, joint_handle
 from dfs.net.blocking import Channel, Received
 
-CONNECTION_IDLE_S = 300.0  # a connection that asks nothing for so long is closed
-REPLY_TIMEOUT_S = 30.0  # for a peer to take a small reply
-READ_TIME_MAX_S = 600.0  # longest time for one read, whatever the reader says
-SMALL_READ_SIZE = BLOCK_SIZE  # bytes up to which a read is copied into the reply: sendfile costs more calls
-FREE_SIZE_MAX = (
-    RANGES_MEMORY_MAX // READS_MAX
-)  # bytes of ranges that ask for no memory: at worst they take as much again
+CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
+REPLY_TIMEOUT_S = 30.0  # timeout for sending a small reply
+READ_TIME_MAX_S = 600.0  # upper bound on the duration of a read, regardless of the client's timeout
+SMALL_READ_SIZE = BLOCK_SIZE  # reads up to this size are copied into the reply, since sendfile needs more system calls
+# Range reads up to this size bypass the memory budget. In the worst case, they double the memory in use.
+UNBUDGETED_SIZE_MAX = RANGES_MEMORY_MAX // READS_MAX
 
 _READS: Final = frozenset({m.ReadChunk, m.ReadRanges})
 
@@ -51,7 +50,7 @@ log = get_logger(__name__)
 
 
 class ChunkService:
-    """Answers every connection of one chunk server; `handle` runs in one thread per connection."""
+    """Serves the connections of one chunk server. `handle` runs in one thread per connection."""
 
     def __init__(
         self,
@@ -64,10 +63,9 @@ class ChunkService:
         cluster: ClusterFacts | None = None,
         tail_disks: Sequence[Disk] = (),
     ) -> None:
-        """`address`: what the other servers and the clients know this one by; `tail_disks`: where record append
-        keeps its tails.
+        """Set up the service for the server that clients and peers reach at `address`.
 
-        `cluster`: by whose time tokens expire; without one the time of `clock` counts.
+        `tail_disks` are the disks for open tails. `cluster` provides the time for token expiry; the default is `clock`.
         """
         self._store = store
         self._key = key
@@ -78,7 +76,7 @@ class ChunkService:
         self._peers = PeerConnections(key)
         self._transfer = ChunkTransfer(store, self._peers, address)
         self._writes = Streams("chunk writes", STREAMS_MAX, BUFFER_SIZE)
-        self._reads = Turns("chunk reads", READS_MAX)
+        self._reads = Slots("chunk reads", READS_MAX)
         self._ranges = ByteBudget("ranges being read", RANGES_MEMORY_MAX)
         self.meter = ChunkMeter()
         self.local = LocalSocketService(store, self._check_token, self._reads, self.meter)
@@ -89,24 +87,24 @@ class ChunkService:
         return self._writes.active + self._reads.active
 
     def close(self) -> None:
-        """Close the connections to other servers; those to this one end with their listener."""
+        """Close the outgoing connections. Incoming connections close with the listener."""
         self._peers.close()
 
     def handle(self, channel: Channel) -> None:
-        """Answer requests until the peer goes, says nothing for too long, or cannot be understood any more."""
-        early: Received | None = None  # a request that came in place of the rest of a refused chunk
+        """Serve requests until the peer disconnects, times out or violates the protocol."""
+        early: Received | None = None  # a request that arrived instead of the rest of a rejected chunk
         try:
             while True:
                 received = early or channel.receive_request(Deadline.after(CONNECTION_IDLE_S))
                 early = None
-                if type(received.message) in _READS:  # as nearly all are
+                if type(received.message) in _READS:  # fast path for the most common requests
                     self._answer(channel, received)
                 elif isinstance(received.message, m.WriteChunk):
                     early = self._write(channel, received, received.message)
                 elif isinstance(received.message, m.StoreChunk | m.StoreMany):
                     self._store_small(channel, received, received.message)
                 elif isinstance(received.message, TAIL_MESSAGES):
-                    self.meter.note_client()
+                    self.meter.record_client_request()
                     self.tails.answer(channel, received)
                 else:
                     self._answer(channel, received)
@@ -117,7 +115,7 @@ class ChunkService:
 
     def _answer(self, channel: Channel, received: Received) -> None:
         if received.payload_size:
-            raise ProtocolError(f"{type(received.message).__name__} came with a payload outside of a chunk")
+            raise ProtocolError(f"unexpected payload in {type(received.message).__name__} outside a chunk write")
         try:
             if isinstance(received.message, m.ReadRanges):
                 self._read_ranges(channel, received, received.message)
@@ -145,11 +143,11 @@ class ChunkService:
             case m.VerifyReplica():
                 return self._verify(request)
             case _:
-                raise ProtocolError(f"a chunk server does not answer {type(request).__name__}; is the address right?")
+                raise ProtocolError(f"a chunk server does not accept {type(request).__name__}; check the address")
 
     def _check_token(self, token: bytes, handle: ChunkHandle, rights: Rights) -> None:
         if len(handle) != ID_SIZE:
-            raise InvalidArgument(f"a chunk handle has {ID_SIZE} bytes, {len(handle)} were sent")
+            raise InvalidArgument(f"chunk handle must be {ID_SIZE} bytes, got {len(handle)}")
         check_token(self._key, token, handle, rights, self._cluster.now_ms())
 
     def _verify(self, request: m.VerifyReplica) -> m.VerifyReplicaReply:
@@ -162,7 +160,7 @@ class ChunkService:
     # --- reading ----------------------------------------------------------------------------------------
 
     def _read(self, channel: Channel, received: Received, request: m.ReadChunk) -> None:
-        """Send the reply and the bytes; raise only while nothing was sent, or with the channel broken."""
+        """Send the reply and the data. Raise only if nothing was sent yet or the channel is broken."""
         self._check_token(request.token, request.handle, Rights.READ)
         begun_s = time.perf_counter()
         with self._reads, self._store.open(request.handle) as opened:
@@ -171,12 +169,12 @@ class ChunkService:
             self._send_blocks(channel, received, opened, reply, request.offset, request.length)
         self.meter.read(request.length, begun_s)
         if not request.is_copy:
-            self.meter.note_client()
+            self.meter.record_client_request()
 
     def _send_blocks(
         self, channel: Channel, received: Received, opened: ReplicaReader, reply: m.Message, offset: int, length: int
     ) -> None:
-        """Send a reply and whole blocks of a replica: many of them straight from its file."""
+        """Send a reply with whole blocks of a replica, using sendfile above SMALL_READ_SIZE."""
         deadline = received.deadline(READ_TIME_MAX_S)
         try:
             if length <= SMALL_READ_SIZE:
@@ -190,20 +188,20 @@ class ChunkService:
             raise
 
     def _read_ranges(self, channel: Channel, received: Received, request: m.ReadRanges) -> None:
-        """Send the bytes of several ranges; raise only while nothing was sent, or with the channel broken."""
+        """Send the data of several ranges. Raise only if nothing was sent yet or the channel is broken."""
         self._check_token(request.token, request.handle, Rights.READ)
         size, begun_s = ranges_size(request.handle, request.offsets, request.lengths), time.perf_counter()
         with self._reads:
-            if size <= FREE_SIZE_MAX:
+            if size <= UNBUDGETED_SIZE_MAX:
                 self._send_ranges(channel, received, request)
             elif not self._send_whole_blocks(channel, received, request):
-                with self._ranges.lent(size):
+                with self._ranges.reserved(size):
                     self._send_ranges(channel, received, request)
         self.meter.read(size, begun_s)
-        self.meter.note_client()
+        self.meter.record_client_request()
 
     def _send_whole_blocks(self, channel: Channel, received: Received, request: m.ReadRanges) -> bool:
-        """Send a lone range that has no edges as it is in the file; return False when this is another one."""
+        """Send a single block-aligned range directly from the file. Return False for any other request."""
         offset, length = request.offsets[0], request.lengths[0]
         with self._store.open(request.handle) as opened:
             footer = opened.footer
@@ -218,7 +216,7 @@ class ChunkService:
         with self._store.open(request.handle) as opened:
             footer = opened.footer
             try:
-                data, checksums, edges = read_cut_ranges(opened, request.offsets, request.lengths)
+                data, checksums, edges = read_ranges(opened, request.offsets, request.lengths)
             except DiskFailed as error:
                 self._suspect(request.handle, error)
                 raise
@@ -226,22 +224,22 @@ class ChunkService:
         channel.send(reply, received.deadline(READ_TIME_MAX_S), request_id=received.request_id, payload=data)
 
     def _suspect(self, handle: ChunkHandle, error: DiskFailed) -> None:
-        """Take a second look at a replica that could not be read: it judges the replica or its disk."""
+        """Verify a replica after a read error, which quarantines it or fails its disk if the error persists."""
         log.error("replica_unreadable", handle=handle, reason=error.message)
         self._store.verify(handle)
 
     # --- writing ----------------------------------------------------------------------------------------
 
     def _write(self, channel: Channel, received: Received, request: m.WriteChunk) -> Received | None:
-        """Take a chunk and reply; return the next request when the writer has already sent it."""
+        """Receive a chunk and reply. Return the next request if it arrived while a rejected chunk was skipped."""
         upstream = Upstream(channel, received)
         try:
-            with self._refusals_noted(request.handle, channel.address) as begun_s:
+            with self._record_rejections(request.handle, channel.address) as begun_s:
                 if upstream.unread:
-                    raise ProtocolError("WriteChunk came with a payload")
+                    raise ProtocolError("unexpected payload in WriteChunk")
                 self._check_token(request.token, request.handle, Rights.WRITE)
                 check_chain(request, self._address, m.REPLICATION_MAX)
-                with self._writes.turn() as buffer:
+                with self._writes.slot() as buffer:
                     reply = self._transfer.run(upstream, request, buffer)
         except DfsError as error:
             if upstream.is_lost:
@@ -254,13 +252,13 @@ class ChunkService:
         return None
 
     def _store_small(self, channel: Channel, received: Received, request: m.StoreChunk | m.StoreMany) -> None:
-        """Take what came as one message, and reply; raise when the connection is of no use any more."""
+        """Store the chunks sent in a single message and reply. Raise only if the connection is unusable."""
         size = received.payload_size
         size_max = m.STORE_SIZE_MAX if isinstance(request, m.StoreChunk) else m.STORE_MANY_SIZE_MAX
         if not 0 < size <= size_max:
-            raise ProtocolError(f"{type(request).__name__} came with {size} bytes; 1 to {size_max} may")
+            raise ProtocolError(f"{type(request).__name__} payload must be 1 to {size_max} bytes, got {size}")
         try:
-            with self._writes.turn() as buffer:
+            with self._writes.slot() as buffer:
                 data = buffer[:size]
                 channel.receive_into(data, Deadline.after(STALL_MAX_S))
                 reply = self._stored(channel, received, request, data)
@@ -279,7 +277,7 @@ class ChunkService:
             handle = request.handle
         reply: m.Message
         try:
-            with self._refusals_noted(handle, channel.address) as begun_s:
+            with self._record_rejections(handle, channel.address) as begun_s:
                 self._check_token(request.token, handle, Rights.WRITE)
                 if isinstance(request, m.StoreMany):
                     reply = self._transfer.store_many(request, data)
@@ -292,8 +290,8 @@ class ChunkService:
         return reply
 
     @contextlib.contextmanager
-    def _refusals_noted(self, handle: ChunkHandle, peer: str) -> Iterator[float]:
-        """Count and log why a chunk is not taken; yield when it began, for the meter."""
+    def _record_rejections(self, handle: ChunkHandle, peer: str) -> Iterator[float]:
+        """Count and log a rejected chunk write. Yield the start time for the latency metric."""
         try:
             yield time.perf_counter()
         except DfsError as error:

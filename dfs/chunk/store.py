@@ -1,9 +1,9 @@
-"""The replicas of a chunk server on several disks: large ones as plain files, small ones in volumes.
+"""The on-disk chunk store: large replicas in plain files and small replicas in volumes, across several disks.
 
-A replica of more than VOLUME_CHUNK_MAX bytes is written under `tmp/`, synced, renamed into its folder, and the folder
-synced; only then is it in the index. So a start after a kill needs no repair: what is under `tmp/` was never promised,
-what is in a folder is whole or, by its checksums, known not to be. The store's lock guards the index only and is never
-held over input or output.
+A replica larger than VOLUME_CHUNK_MAX is written in `tmp/`, fsynced and renamed into `chunks/`. It enters the index
+only after the directory is fsynced too. No repair is needed after a crash: files in `tmp/` were never acknowledged, and
+a file in `chunks/` is either complete or fails its checksums. The store's lock protects only the index and is never
+held during I/O.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dfs.chunk.disk import FOLDER_COUNT, Disk, measure_space, read_open_footer
 from dfs.chunk.identity import claim, sync_directory
 from dfs.chunk.layout import Footer, encode_footer, file_size
 from dfs.chunk.replicas import BlockSequence, Pace, Replica, ReplicaChanges, ReplicaWriter, Space, SpaceProbe
-from dfs.chunk.scrubber import find_damage
+from dfs.chunk.scrubber import find_corruption
 from dfs.chunk.volumes.compaction import Compactor
 from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX, VOLUME_SIZE, OpenRecord, VolumeSet
 from dfs.chunk.writeback import start_writeback
@@ -36,8 +36,8 @@ from dfs.metrics import Times
 from dfs.net.parts import DiskReport
 from dfs.system.file_handle import write_at
 
-SCAN_THREADS = 8  # folders of a disk read at the same time at start
-WRITEBACK_SIZE = 8 * 1024 * 1024  # bytes after which the kernel is told to start writing: the final sync is short then
+SCAN_THREADS = 8  # directories scanned concurrently at startup
+WRITEBACK_SIZE = 8 * 1024 * 1024  # start writeback after this many bytes, to keep the final fsync short
 
 Entry = tuple[Replica, Disk]
 
@@ -45,7 +45,7 @@ log = get_logger(__name__)
 
 
 class FileStore:
-    """The `ChunkStore` of a daemon (contract: dfs.chunk.replicas)."""
+    """The disk-backed implementation of dfs.chunk.replicas.ChunkStore."""
 
     def __init__(
         self,
@@ -60,21 +60,23 @@ class FileStore:
         volume_chunk_max: int = VOLUME_CHUNK_MAX,
         volume_size: int = VOLUME_SIZE,
     ) -> None:
-        """Claim the directories and read what they hold; raise `ConfigError` or `DiskFailed` (no usable one).
+        """Lock and scan the data directories. Raise `ConfigError`, or `DiskFailed` if none is usable.
 
-        Raise `VersionMismatch` when a newer program has written to one of them. The others do not serve without it: the
-        masters would copy at once what is only waiting for the upgrade, while a server that is down is waited for.
-        Chunks of up to `volume_chunk_max` bytes (0: none) go into volumes of about `volume_size` bytes.
+        Raise `VersionMismatch` if a newer version of dfs has written to any of them. The server does not start with the
+        remaining disks: the masters would immediately re-replicate the missing chunks, whereas they wait for a server
+        that is down.
+
+        Chunks of up to `volume_chunk_max` bytes are stored in volumes of about `volume_size` bytes; 0 disables this.
         """
         self.server_id, claimed = claim(data_dirs, cluster)
         self.changes = ReplicaChanges()
         self.fsync = fsync
-        self.syncs = Times()  # how long making a finished replica durable takes
+        self.syncs = Times()  # latency of making a finished replica durable
         self.clock = clock
         self._lock = threading.Lock()
         self._index: dict[ChunkHandle, Entry] = {}
         self._busy: set[ChunkHandle] = set()  # being written
-        self._ending: set[ChunkHandle] = set()  # being removed
+        self._removing: set[ChunkHandle] = set()  # being removed
         self._open: DescriptorCache[OpenReplica] = DescriptorCache(fd_cache_max)
         self._disks = tuple(
             Disk(found, reserve=disk_reserve, probe=probe, clock=clock, on_failed=self._drop_disk) for found in claimed
@@ -98,56 +100,62 @@ class FileStore:
         with ThreadPoolExecutor(SCAN_THREADS, thread_name_prefix="scan") as pool:
             list(pool.map(Disk.prepare, working))
             jobs = [(disk, start) for disk in working if not disk.has_failed for start in range(SCAN_THREADS)]
-            files = list(chain.from_iterable(pool.map(lambda job: self._load_folders(*job), jobs)))
+            files = list(chain.from_iterable(pool.map(lambda job: self._load_directories(*job), jobs)))
             volumes = [disk for disk in working if not disk.has_failed]
             records = list(chain.from_iterable(pool.map(self._load_volumes, volumes)))
-        self._remove_spare(files, records)
+        self._remove_duplicates(files, records)
         if all(disk.has_failed for disk in self._disks):
             raise DiskFailed("no data directory is usable: " + "; ".join(disk.report().reason for disk in self._disks))
         log.info("store_opened", server=self.server_id, replicas=len(self._index), disks=len(working))
 
-    def _load_folders(self, disk: Disk, start: int) -> list[Entry]:
-        """Take in what is in every SCAN_THREADS-th folder of a disk; return what another disk has as well."""
-        found = chain.from_iterable(map(disk.scan_folder, range(start, FOLDER_COUNT, SCAN_THREADS)))
-        return [(replica, disk) for replica in found if not self._take_in(replica, disk)]
+    def _load_directories(self, disk: Disk, start: int) -> list[Entry]:
+        """Index every SCAN_THREADS-th chunk directory of a disk, and return the replicas that are duplicates."""
+        found = chain.from_iterable(map(disk.scan_directory, range(start, FOLDER_COUNT, SCAN_THREADS)))
+        return [(replica, disk) for replica in found if not self._add_to_index(replica, disk)]
 
     def _load_volumes(self, disk: Disk) -> list[Entry]:
-        """Take in what is in the volumes of a disk; return what this server has as well elsewhere."""
-        return [(replica, disk) for replica in self._volumes[disk].load() if not self._take_in(replica, disk)]
+        """Index the volumes of a disk, and return the replicas that are duplicates."""
+        return [(replica, disk) for replica in self._volumes[disk].load() if not self._add_to_index(replica, disk)]
 
-    def _remove_spare(self, files: Sequence[Entry], records: Sequence[Entry]) -> None:
-        """Remove second copies, now that it is known which disks work; those of a disk that failed are needed."""
+    def _remove_duplicates(self, files: Sequence[Entry], records: Sequence[Entry]) -> None:
+        """Remove duplicate replicas after the scan. If the disk of the indexed one has failed, index the duplicate."""
         counts: Counter[Disk] = Counter()
         for replica, disk in files:
-            if not self._take_in(replica, disk):
-                self._remove_spare_file(replica, disk)
+            if not self._add_to_index(replica, disk):
+                self._remove_duplicate_file(replica, disk)
                 counts[disk] += 1
         handles: dict[Disk, list[ChunkHandle]] = defaultdict(list)
         for replica, disk in records:
-            if not self._take_in(replica, disk):
+            if not self._add_to_index(replica, disk):
                 handles[disk].append(replica.handle)
         for disk, spare in handles.items():
             try:
-                self._volumes[disk].delete_all(spare, self.clock.wall_ms())  # a disk may return with a million
-            except DfsError:  # the next start finds them again
+                # batched: a returning disk may have a million duplicates.
+                self._volumes[disk].delete_all(spare, self.clock.wall_ms())
+            except DfsError:  # the next startup finds them again
                 for handle in spare:
                     self._volumes[disk].forget(handle)
             counts[disk] += len(spare)
         for disk, count in counts.items():
-            log.info("spare_replicas_removed", disk=disk.path, count=count, reason="this server had them already")
+            log.info(
+                "spare_replicas_removed",
+                disk=disk.path,
+                count=count,
+                reason="duplicates of other replicas on this server",
+            )
 
-    def _remove_spare_file(self, replica: Replica, disk: Disk) -> None:
+    def _remove_duplicate_file(self, replica: Replica, disk: Disk) -> None:
         path, held = disk.chunk_path(replica.handle), self.replica(replica.handle)
         if held is not None and (held.length, held.crc) != (replica.length, replica.crc):
-            disk.quarantine(path, "another disk of this server has other bytes of the same chunk")
+            disk.quarantine(path, "another disk of this server has the same chunk with different content")
             return
-        with contextlib.suppress(OSError):  # the next start finds it again
-            path.unlink()  # into a quarantine so many would drive out what is damaged, and maybe the last copy
+        with contextlib.suppress(OSError):  # the next startup finds it again
+            path.unlink()  # not quarantined: duplicates would displace corrupt files, which may be last replicas
 
-    def _take_in(self, replica: Replica, disk: Disk) -> bool:
-        """Put a replica found at start into the index; False when its chunk is there already."""
+    def _add_to_index(self, replica: Replica, disk: Disk) -> bool:
+        """Add a replica found at startup to the index. Return False if its chunk is already indexed."""
         with self._lock:
-            if disk.has_failed:  # since it was read
+            if disk.has_failed:  # the disk failed after it was scanned
                 return True
             if replica.handle in self._index:
                 return False
@@ -163,18 +171,18 @@ class FileStore:
         replica, disk = entry = self._entry(handle)
         volumes = self._volumes[disk]
         is_record = volumes.holds(handle)
-        path = volumes.folder if is_record else disk.chunk_path(handle)
+        path = volumes.directory if is_record else disk.chunk_path(handle)
         opened: OpenReplica | OpenRecord
         try:
             opened = disk.read(handle, lambda: volumes.open(handle) if is_record else self._open_file(path, entry))
         except FileNotFoundError:
             with self._lock:  # it was in the index a moment ago
-                is_going = self._index.get(handle) is not entry or handle in self._ending
-            if is_going:
+                is_being_removed = self._index.get(handle) is not entry or handle in self._removing
+            if is_being_removed:
                 raise ChunkNotFound(f"the replica of chunk {id_text(handle)} is being removed") from None
             log.error("replica_vanished", path=path)
             self._forget_vanished(handle, entry)
-            disk.check_place()
+            disk.check_mounted()
             raise ChunkNotFound(
                 f"the file of replica {id_text(handle)} vanished from {disk.path}", vanished=id_text(handle)
             ) from None
@@ -182,16 +190,16 @@ class FileStore:
             self.quarantine(handle, error.message, lambda found: found is entry)
             raise self._corrupt(handle, error.message) from None
         except OSError as error:
-            raise disk.judge(error, f"reading {path}") from None
+            raise disk.handle_error(error, f"reading {path}") from None
         if (opened.footer.length, opened.footer.crc) != (replica.length, replica.crc):
             opened.__exit__()
-            reason = f"the file of replica {id_text(handle)} was exchanged for another one"
+            reason = f"the file of replica {id_text(handle)} was replaced by a different file"
             self.quarantine(handle, reason, lambda found: found is entry)
             raise self._corrupt(handle, reason)
         return opened
 
     def _open_file(self, path: Path, entry: Entry) -> OpenReplica:
-        """Open a plain file and keep it open; raise `ChunkCorrupt`, `VersionMismatch` or `OSError`."""
+        """Open a plain replica file and cache it; raise `ChunkCorrupt`, `VersionMismatch` or `OSError`."""
         handle = entry[0].handle
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
@@ -249,8 +257,8 @@ class FileStore:
 
     def _begin_writing(self, handle: ChunkHandle, disk: Disk) -> None:
         with self._lock:
-            if handle in self._index or handle in self._busy or handle in self._ending:
-                raise ChunkExists(f"chunk {id_text(handle)} exists here already; write under a new handle")
+            if handle in self._index or handle in self._busy or handle in self._removing:
+                raise ChunkExists(f"chunk {id_text(handle)} already exists on this server; retry with a new handle")
             self._busy.add(handle)
             disk.writers += 1
 
@@ -264,17 +272,17 @@ class FileStore:
             self._adopt_file(disk, path, footer)
             self.add(Replica(handle, footer.length, footer.crc, self.clock.wall_ms()), disk)
         except FileNotFoundError:
-            disk.check_place()
-            raise ChunkNotFound(f"{path} vanished before it was chunk {id_text(handle)}") from None
+            disk.check_mounted()
+            raise ChunkNotFound(f"{path} vanished before it was published as chunk {id_text(handle)}") from None
         except OSError as error:
-            raise disk.judge(error, f"publishing chunk {id_text(handle)}") from None
+            raise disk.handle_error(error, f"publishing chunk {id_text(handle)}") from None
         finally:
             self.finish_writing(handle, disk)
         return True
 
     def _adopt_file(self, disk: Disk, path: Path, footer: Footer) -> None:
-        """Cut the file to what a replica is, durably, and only then give it the name of one; raise OSError."""
-        disk.check_room(0)
+        """Write the footer, truncate and fsync the file, and only then rename it into `chunks/`; raise `OSError`."""
+        disk.check_space(0)
         with opened_fd(path, os.O_RDWR | os.O_NOFOLLOW) as fd:
             write_at(fd, encode_footer(footer.handle, footer.length, footer.crc, footer.checksums), footer.length)
             os.ftruncate(fd, file_size(footer.length))
@@ -288,48 +296,50 @@ class FileStore:
             sync_directory(target.parent)
             sync_directory(path.parent)
         except OSError:
-            with contextlib.suppress(OSError):  # it is whole under either name; who tries again looks for the first
+            # The file is complete under either name, but a retry looks for the old one.
+            with contextlib.suppress(OSError):
                 target.rename(path)
             raise
 
     def _choose_disk(self) -> Disk:
-        """Return the disk with the most free bytes per present writer, so that parallel writes use all of them."""
-        scores = {disk: disk.space().free / (disk.writers + 1) for disk in self._disks}  # a failed one has no space
+        """Return the disk with the most free space per active writer, which spreads concurrent writes over disks."""
+        # A failed disk reports no space.
+        scores = {disk: disk.space().free / (disk.writers + 1) for disk in self._disks}
         best = max(self._disks, key=scores.__getitem__)
         if scores[best] > 0:
             return best
         reasons = "; ".join(f"{report.path}: {report.reason}" for report in self.disks())
         if all(disk.has_failed for disk in self._disks):
-            raise DiskFailed(f"all disks of this chunk server are out of use ({reasons}); write elsewhere")
-        raise DiskFull(f"no disk of this chunk server has room ({reasons}); write elsewhere")
+            raise DiskFailed(f"all disks of this chunk server have failed ({reasons}); retry on another server")
+        raise DiskFull(f"no disk of this chunk server has free space ({reasons}); retry on another server")
 
     def finish_writing(self, handle: ChunkHandle, disk: Disk) -> None:
-        """Hear from a writer that it is done, published or not."""
+        """Release the handle and disk of a writer that has published or discarded its replica."""
         with self._lock:
             self._busy.discard(handle)
             disk.writers -= 1
 
     def add(self, replica: Replica, disk: Disk) -> None:
-        """Hear from a writer that its replica is in place; raise `DiskFailed` when the disk failed meanwhile."""
+        """Add a durable replica to the index; raise `DiskFailed` if its disk has failed in the meantime."""
         with self._lock:
             if disk.has_failed:
-                raise DiskFailed(f"disk {disk.path} failed while chunk {id_text(replica.handle)} was published")
+                raise DiskFailed(f"disk {disk.path} failed while chunk {id_text(replica.handle)} was being published")
             self._index[replica.handle] = (replica, disk)
             disk.chunk_count += 1
-            self.changes.published(replica)  # under the lock: whoever removes it at once is heard after this
+            self.changes.published(replica)  # under the lock, so that an immediate removal is reported after this
 
     # --- removing ---------------------------------------------------------------------------------------
 
     def delete(self, handle: ChunkHandle) -> bool:
         with self._lock:
             entry = self._index.get(handle)
-            if handle in self._ending:
+            if handle in self._removing:
                 return False
             if entry is None:
-                if handle not in self._busy:  # else it comes or goes at this moment, and is told of then
+                if handle not in self._busy:  # otherwise it is being written, and is reported when published
                     self.changes.removed(handle)
                 return False
-            self._ending.add(handle)
+            self._removing.add(handle)
             volumes = self._volumes_of(handle, entry[1])
             if volumes is None:
                 self._drop_entry(handle)
@@ -339,10 +349,10 @@ class FileStore:
             else:
                 volumes.delete(handle, self.clock.wall_ms())
                 with self._lock:
-                    self._drop_entry(handle)  # not before its end is durable
+                    self._drop_entry(handle)  # only after the tombstone is durable
         finally:
             with self._lock:
-                self._ending.discard(handle)
+                self._removing.discard(handle)
         return True
 
     def _remove_file(self, replica: Replica, disk: Disk) -> None:
@@ -351,21 +361,23 @@ class FileStore:
         try:
             path.unlink(missing_ok=True)
         except OSError as error:
-            failure = disk.judge(error, f"removing {path}")
-            if not disk.has_failed:  # some file systems need room to remove: it is still there, and has to be told
+            failure = disk.handle_error(error, f"removing {path}")
+            if not disk.has_failed:  # unlink can fail with ENOSPC; the replica remains and must be reported
                 self.add(replica, disk)
                 raise failure from None
 
-    def quarantine(self, handle: ChunkHandle, reason: str, is_meant: Callable[[Entry], bool] = lambda _: True) -> None:
-        """Never serve this replica again, keep its file aside, and report it as corrupt.
+    def quarantine(
+        self, handle: ChunkHandle, reason: str, is_same_replica: Callable[[Entry], bool] = lambda _: True
+    ) -> None:
+        """Stop serving a replica, move it to the quarantine and report it as corrupt.
 
-        `is_meant` says of what is here now whether it is the replica that was found bad: a good one may have come.
+        `is_same_replica` checks that the current index entry is the corrupt replica, not an intact replacement.
         """
         with self._lock:
             entry = self._index.get(handle)
-            if entry is None or handle in self._ending or not is_meant(entry):
+            if entry is None or handle in self._removing or not is_same_replica(entry):
                 return
-            self._ending.add(handle)
+            self._removing.add(handle)
             self.changes.found_corrupt(handle)
             self._drop_entry(handle)
             disk = entry[1]
@@ -375,21 +387,21 @@ class FileStore:
             if volumes is None:
                 disk.quarantine(disk.chunk_path(handle), reason)
             else:
-                volumes.copy_aside(handle, reason)
+                volumes.copy_to_quarantine(handle, reason)
                 volumes.delete(handle, self.clock.wall_ms())
-        except DfsError:  # it is out of the index; at worst it is found bad once more
+        except DfsError:  # it is no longer indexed; at worst it is found corrupt again after a restart
             self._volumes[disk].forget(handle)
         finally:
             with self._lock:
-                self._ending.discard(handle)
+                self._removing.discard(handle)
 
     def _volumes_of(self, handle: ChunkHandle, disk: Disk) -> VolumeSet | None:
-        """Return the volumes of a disk when they hold a replica, None when it is a file of its own."""
+        """Return the disk's volumes if they contain the replica, or None if it is a plain file."""
         volumes = self._volumes[disk]
         return volumes if volumes.holds(handle) else None
 
     def _forget_vanished(self, handle: ChunkHandle, entry: Entry) -> None:
-        """Report a replica as corrupt whose file has gone."""
+        """Drop a replica whose file has vanished, and report it as corrupt."""
         with self._lock:
             if self._index.get(handle) is not entry:
                 return
@@ -399,7 +411,7 @@ class FileStore:
         self._open.evict(handle)
 
     def _drop_entry(self, handle: ChunkHandle) -> None:
-        """Take a replica out of the index and report it as removed; the lock is held."""
+        """Remove a replica from the index and report it as removed. The caller holds the lock."""
         entry = self._index.pop(handle, None)
         if entry is not None:
             entry[1].chunk_count -= 1
@@ -420,15 +432,15 @@ class FileStore:
 
     def verify(self, handle: ChunkHandle, pace: Pace | None = None) -> bool:
         _, disk = entry = self._entry(handle)
-        self._open.evict(handle)  # a descriptor that is kept would hide that the file has gone
+        self._open.evict(handle)  # a cached descriptor would hide a deleted file
         self._volumes[disk].reopen(handle)
         try:
             with self.open(handle) as opened:
-                reason = disk.read(handle, lambda: find_damage(opened, pace))
+                reason = disk.read(handle, lambda: find_corruption(opened, pace))
         except ChunkCorrupt as error:
             reason = error.message
         except OSError as error:
-            raise disk.judge(error, f"verifying replica {id_text(handle)}") from None
+            raise disk.handle_error(error, f"verifying replica {id_text(handle)}") from None
         if reason:
             self.quarantine(handle, reason, lambda found: found is entry)
         return not reason
@@ -440,7 +452,7 @@ class FileStore:
 
     def disks(self) -> tuple[DiskReport, ...]:
         for disk in self._disks:
-            disk.check_place()
+            disk.check_mounted()
         return tuple(disk.report() for disk in self._disks)
 
     def space(self) -> Space:
@@ -448,7 +460,7 @@ class FileStore:
         return Space(sum(space.capacity for space in spaces), sum(space.free for space in spaces))
 
     def close(self) -> None:
-        """Let go of the disks; nothing needs to be written."""
+        """Close all files and unlock the data directories. Nothing needs to be flushed."""
         self._open.close()
         for volumes in self._volumes.values():
             volumes.close()
@@ -457,9 +469,9 @@ class FileStore:
 
 
 class FileReplicaWriter:
-    """A replica on its way into one disk (contract: dfs.chunk.replicas.ReplicaWriter).
+    """Writes one replica to a disk (implements dfs.chunk.replicas.ReplicaWriter).
 
-    It is kept in memory while it is small enough for a volume; the first byte too many makes a file of it.
+    The data is buffered in memory while it is small enough for a volume, and spills to a file beyond that.
     """
 
     def __init__(self, store: FileStore, disk: Disk, volumes: VolumeSet, handle: ChunkHandle) -> None:
@@ -469,23 +481,23 @@ class FileReplicaWriter:
         self._handle = handle
         self._kept = bytearray()
         self._fd = -1
-        self._path = disk.temporary  # of its file, when it needs one
+        self._path = disk.temporary  # set to the replica's file by `begin_file`
         self._blocks = BlockSequence(handle)
         self._crc = 0
-        self._flushed = 0  # bytes that the kernel was told to write
+        self._flushed = 0  # bytes for which writeback has been started
         self._is_open = True
 
     def begin_file(self) -> None:
-        """Make a file of what there is so far."""
+        """Create the temporary file and write the buffered data to it."""
         self._path = self._disk.temporary / id_text(self._handle)
         try:
             self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            failure = self._disk.judge(error, f"making {self._path}")
+            failure = self._disk.handle_error(error, f"creating {self._path}")
             self._close()
             raise failure from None
         if self._kept:
-            with self._errors_judged("writing"):
+            with self._translate_errors("writing"):
                 write_at(self._fd, self._kept, 0)
             self._kept = bytearray()
 
@@ -498,14 +510,14 @@ class FileReplicaWriter:
                 handle=id_text(self._handle),
                 server=id_text(self._store.server_id),
             )
-        self._disk.check_room(len(data))
+        self._disk.check_space(len(data))
         if self._fd < 0:
             if self._blocks.length + len(data) <= self._store.volume_chunk_max:
                 self._kept += data
                 self._blocks.add(len(data), checksums)
                 return
             self.begin_file()
-        with self._errors_judged("writing"):
+        with self._translate_errors("writing"):
             write_at(self._fd, data, self._blocks.length)
             self._blocks.add(len(data), checksums)
             if self._store.fsync and self._blocks.length - self._flushed >= WRITEBACK_SIZE:
@@ -518,11 +530,11 @@ class FileReplicaWriter:
 
     @property
     def volumes(self) -> VolumeSet | None:
-        """Where the replica will be a record; None when it has a file already."""
+        """The volumes that the replica will be appended to, or None if it has its own file."""
         return self._volumes if self._fd < 0 else None
 
     def record(self) -> tuple[Replica, Buffer, bytes]:
-        """Return the finished replica, its data as far as they are in memory, and its footer."""
+        """Return the finished replica, its buffered data (empty if it has a file) and its footer."""
         replica = Replica(self._handle, self._blocks.length, self._crc, self._store.clock.wall_ms())
         return replica, self._kept, encode_footer(self._handle, replica.length, self._crc, self._blocks.checksums)
 
@@ -542,7 +554,7 @@ class FileReplicaWriter:
         return replica
 
     def end(self, replica: Replica) -> None:
-        """Make the replica visible, which is durable."""
+        """Make a replica visible after it has become durable."""
         try:
             self._store.add(replica, self._disk)
         except DiskFailed:
@@ -552,12 +564,12 @@ class FileReplicaWriter:
 
     def _publish_file(self, footer: bytes) -> None:
         length, target = self._blocks.length, self._disk.chunk_path(self._handle)
-        with self._errors_judged("publishing"):
+        with self._translate_errors("publishing"):
             write_at(self._fd, footer, length)
             if self._store.fsync:
                 os.fdatasync(self._fd)
             self._path.rename(target)
-            self._path = target  # from here on this is what a failure has to remove
+            self._path = target  # a failure from here on must remove the renamed file
             if self._store.fsync:
                 sync_directory(target.parent)
 
@@ -565,22 +577,23 @@ class FileReplicaWriter:
         if not self._is_open:
             return
         if self._fd >= 0:
-            with contextlib.suppress(OSError):  # a failed disk may not even remove; the next start empties tmp/
+            with contextlib.suppress(OSError):  # unlink may fail on a failed disk; the next startup empties tmp/
                 self._path.unlink(missing_ok=True)
         self._close()
 
     def _close(self) -> None:
         self._is_open = False
         if self._fd >= 0:
-            with contextlib.suppress(OSError):  # what had to be on the disk was synced; the descriptor is free anyway
+            # Published data is already fsynced, and close always frees the descriptor.
+            with contextlib.suppress(OSError):
                 os.close(self._fd)
         self._store.finish_writing(self._handle, self._disk)
 
     @contextlib.contextmanager
-    def _errors_judged(self, doing: str) -> Iterator[None]:
+    def _translate_errors(self, operation: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            failure = self._disk.judge(error, f"{doing} chunk {id_text(self._handle)}")
+            failure = self._disk.handle_error(error, f"{operation} chunk {id_text(self._handle)}")
             self.discard()
             raise failure from None

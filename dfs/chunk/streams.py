@@ -1,4 +1,4 @@
-"""How many chunks may move at the same time, the memory that they move through, and what is counted meanwhile."""
+"""Admission control for chunk I/O: concurrency limits, memory budgets, stream buffers and request counters."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from dfs.checksum import BLOCK_SIZE
 from dfs.errors import Overloaded
 from dfs.metrics import Times, Totals
 
-STREAMS_MAX = 64  # chunks being written here at the same time; more only make each other slower
-READS_MAX = 256  # reads being answered at the same time; they cost a thread and a descriptor, no buffer
-STREAM_WAIT_S = 1.0  # how long a request waits for its turn before it is refused
-APPENDS_SIZE_MAX = 256 * 1024 * 1024  # bytes of records that wait for their round
-RANGES_MEMORY_MAX = 64 * 1024 * 1024  # bytes of ranges being read: unlike blocks they pass through this process
-BUFFER_SIZE = 16 * BLOCK_SIZE  # bytes of one stream's buffer; measured: 256 KiB to 1 MiB are equally fast
+STREAMS_MAX = 64  # concurrent chunk writes; more would only slow each other down
+READS_MAX = 256  # concurrent reads; each needs a thread and a descriptor, but no buffer
+STREAM_WAIT_S = 1.0  # how long a request waits for a slot before it is rejected
+APPENDS_SIZE_MAX = 256 * 1024 * 1024  # bytes of appended records waiting to be committed
+RANGES_MEMORY_MAX = 64 * 1024 * 1024  # bytes of range reads in progress, which are buffered instead of using sendfile
+BUFFER_SIZE = 16 * BLOCK_SIZE  # bytes per stream buffer; 256 KiB to 1 MiB measured equally fast
 
 
 class ByteBudget:
-    """Memory for payloads that wait: at most `size_max` bytes at a time, but always at least one payload."""
+    """Limits buffered payloads to `size_max` bytes in total, but always admits at least one payload."""
 
     def __init__(self, name: str, size_max: int) -> None:
         self._name = name
@@ -29,8 +29,8 @@ class ByteBudget:
         self._changed = threading.Condition()
 
     @contextlib.contextmanager
-    def lent(self, size: int) -> Iterator[None]:
-        """Hold `size` bytes of the budget; raise `Overloaded` when they are not free within STREAM_WAIT_S."""
+    def reserved(self, size: int) -> Iterator[None]:
+        """Reserve `size` bytes; raise `Overloaded` if they are not available within STREAM_WAIT_S."""
         with self._changed:
             if not self._changed.wait_for(lambda: not self._used or self._used + size <= self._size_max, STREAM_WAIT_S):
                 raise Overloaded(f"this chunk server already holds {self._used} bytes of {self._name}; try again later")
@@ -43,19 +43,19 @@ class ByteBudget:
                 self._changed.notify_all()
 
 
-class Turns:
-    """Turns for at most `turns_max` things at a time, each for the length of a `with` block."""
+class Slots:
+    """A semaphore with `slots_max` slots. A `with` block holds one slot."""
 
-    def __init__(self, name: str, turns_max: int) -> None:
+    def __init__(self, name: str, slots_max: int) -> None:
         self._name = name
-        self._turns_max = turns_max
+        self._turns_max = slots_max
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
         self._waiting = 0
         self.active = 0
 
     def __enter__(self) -> None:
-        """Wait for a turn; raise `Overloaded` when there is none within STREAM_WAIT_S."""
+        """Wait for a slot; raise `Overloaded` if none is free within STREAM_WAIT_S."""
         with self._lock:
             if self.active >= self._turns_max:
                 self._wait()
@@ -80,17 +80,17 @@ class Turns:
         return self.active < self._turns_max
 
 
-class Streams(Turns):
-    """Turns with a buffer of `buffer_size` bytes for each, used again by later ones."""
+class Streams(Slots):
+    """A semaphore whose slots each come with a reusable buffer of `buffer_size` bytes."""
 
-    def __init__(self, name: str, turns_max: int, buffer_size: int) -> None:
-        super().__init__(name, turns_max)
+    def __init__(self, name: str, slots_max: int, buffer_size: int) -> None:
+        super().__init__(name, slots_max)
         self._buffer_size = buffer_size
-        self._buffers: list[memoryview] = []  # as many as ever were in use at once
+        self._buffers: list[memoryview] = []  # free buffers; the pool grows to the peak concurrency
 
     @contextlib.contextmanager
-    def turn(self) -> Iterator[memoryview]:
-        """Wait likewise, and lend a buffer."""
+    def slot(self) -> Iterator[memoryview]:
+        """Acquire a slot and yield its buffer."""
         with self:
             try:
                 buffer = self._buffers.pop()
@@ -102,34 +102,34 @@ class Streams(Turns):
                 self._buffers.append(buffer)
 
 
-CLIENT_SEEN_S = 0.5  # how long after a client's request this server counts as serving clients
+CLIENT_SEEN_S = 0.5  # how long after a client request this server counts as serving clients
 
 
 class ChunkMeter:
-    """What is counted as it happens, from any thread."""
+    """Request counters and latency histograms. Thread-safe."""
 
     def __init__(self) -> None:
         self.reads, self.writes = Times(), Times()
         self.bytes = Totals()  # in, out
-        self.handed_over = Totals()  # replicas: to readers of this machine; what they read is not counted
-        self.refused = Totals()  # by code
+        self.handed_over = Totals()  # descriptors passed to local clients, whose reads are not counted
+        self.refused = Totals()  # by error code
         self._client_seen_s = float("-inf")
 
-    def note_client(self) -> None:
-        """Hear that a client, and not another chunk server, was served."""
+    def record_client_request(self) -> None:
+        """Record that a request from a client, rather than from another chunk server, was served."""
         self._client_seen_s = time.monotonic()
 
     def is_serving_clients(self) -> bool:
-        """Whether clients have read or written here within the last moment."""
+        """Return whether a client has read or written here within the last CLIENT_SEEN_S."""
         return time.monotonic() - self._client_seen_s < CLIENT_SEEN_S
 
     def read(self, size: int, begun_s: float) -> None:
-        """Count a range that was sent; `begun_s` is of time.perf_counter()."""
+        """Record a completed read. `begun_s` is a time.perf_counter() value."""
         self.reads.observe(time.perf_counter() - begun_s)
         self.bytes.add("out", size)
 
     def wrote(self, size: int, begun_s: float) -> None:
-        """Count a chunk that was written here and along the rest of its chain."""
+        """Record a chunk write that this server and all downstream servers completed."""
         self.writes.observe(time.perf_counter() - begun_s)
         self.bytes.add("in", size)
-        self.note_client()
+        self.record_client_request()

@@ -1,4 +1,4 @@
-"""What the kernel is told about the pages of a file: write them now or anew, let go of them."""
+"""Page cache control: start writeback, mark pages dirty again, and drop clean pages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 
 from dfs.system.file_handle import PIECE_SIZE, write_at
 
-PAGE_SIZE: Final = 4096  # bytes: the least that a disk fails to read
+PAGE_SIZE: Final = 4096  # bytes; the granularity of read errors
 _SYNC_FILE_RANGE_WRITE: Final = 2  # linux/fs.h: start, do not wait
 
 
@@ -19,7 +19,7 @@ def _find(name: str, *arguments: type[ctypes.c_int | ctypes.c_int64 | ctypes.c_u
     try:
         function = getattr(ctypes.CDLL(None, use_errno=True), name)
     except (OSError, AttributeError):
-        return None  # not Linux: writes and the final sync do all the work
+        return None  # not Linux: the final fsync writes all the data
     function.argtypes = arguments
     function.restype = ctypes.c_int
     found: Callable[..., int] = function
@@ -30,21 +30,22 @@ _SYNC_FILE_RANGE: Final = _find("sync_file_range", ctypes.c_int, ctypes.c_int64,
 
 
 def start_writeback(fd: int, offset: int, size: int) -> None:
-    """Start writing the range out, so that the sync at the end of a chunk has little left to do.
+    """Start asynchronous writeback of a range, so that the final fsync has little left to write.
 
-    Only a hint: its failure means nothing, the final sync tells the truth."""
+    This is only a hint. Errors are ignored, because the final fsync reports them.
+    """
     if _SYNC_FILE_RANGE is not None:
         _SYNC_FILE_RANGE(fd, offset, size, _SYNC_FILE_RANGE_WRITE)
 
 
-def write_anew(fd: int, start: int, end: int, bad_pages: Collection[int] = ()) -> None:
-    """Write the bytes [`start`, `end`) of a file over themselves, so that the next sync means them; raise OSError.
+def rewrite_pages(fd: int, start: int, end: int, bad_pages: Collection[int] = ()) -> None:
+    """Rewrite bytes [`start`, `end`) of a file in place, so that the next fsync writes them. May raise `OSError`.
 
-    `bad_pages`: where pages cannot be read: they are on the disk alone, and stay as they are.
+    After a failed fsync, the kernel marks pages clean that never reached the disk. A later process can read them and
+    fsync without an error, and still lose them in a power failure. Rewriting makes them dirty again. ENOSPC and EDQUOT
+    are ignored, because some file systems cannot overwrite in place when full.
 
-    After a failed sync the kernel calls pages clean that never reached the disk: whoever finds them in a file of an
-    earlier process reads them, syncs, hears of no error, and loses them in the next power cut. A full disk that cannot
-    write in place is taken at its word.
+    `bad_pages` are the offsets of unreadable pages. They are not in the page cache and are skipped.
     """
     step = PAGE_SIZE if bad_pages else PIECE_SIZE
     for position in range(start - start % PAGE_SIZE, end, step):
@@ -58,7 +59,7 @@ def write_anew(fd: int, start: int, end: int, bad_pages: Collection[int] = ()) -
 
 
 def drop_pages(fd: int, offset: int, size: int) -> None:
-    """Let go of the clean pages of a range. Only a hint: a kernel without it keeps them a little longer."""
+    """Drop the clean pages of a range from the page cache. This is only a hint, and errors are ignored."""
     if hasattr(os, "posix_fadvise"):
         with contextlib.suppress(OSError):
             os.posix_fadvise(fd, offset, size, os.POSIX_FADV_DONTNEED)

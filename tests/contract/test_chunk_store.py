@@ -1,4 +1,4 @@
-"""Do both stores keep the promises of dfs.chunk.replicas? Every test runs on FileStore and MemoryStore."""
+"""Contract tests for dfs.chunk.replicas.ChunkStore. Every test runs against FileStore and MemoryStore."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from dfs.testing.replicas import content, put
 from tests.support.doubles.memory_store import MemoryStore
 
 CAPACITY = 16 * 1024 * 1024
-WAYS = {"volumes": VOLUME_CHUNK_MAX, "files": 0}  # the largest chunk that shares a file
+WAYS = {"volumes": VOLUME_CHUNK_MAX, "files": 0}  # the largest chunk stored in a volume
 SIZES = [1, BLOCK_SIZE - 1, BLOCK_SIZE, BLOCK_SIZE + 1, 3 * BLOCK_SIZE + 17, 5 * 1024 * 1024]
 
 
 @pytest.fixture(params=["volumes", "files", "memory"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ChunkStore]:
-    """A store with room for `CAPACITY` bytes."""
+    """Yield a store with a capacity of `CAPACITY` bytes."""
     opened: ChunkStore
     if request.param != "memory":
 
         def probe(path: Path) -> Space:
             used = 0
             for file in path.rglob("*"):
-                with contextlib.suppress(FileNotFoundError):  # another thread deletes
+                with contextlib.suppress(FileNotFoundError):  # deleted by another thread
                     used += file.stat().st_size if file.is_file() else 0
             return Space(CAPACITY, CAPACITY - used)
 
@@ -47,7 +47,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ChunkStore
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_what_was_published_is_read_back_with_its_checksums(store: ChunkStore, size: int) -> None:
+def test_published_replica_is_read_back_with_its_checksums(store: ChunkStore, size: int) -> None:
     data = os.urandom(size)
     replica = put(store, data)
     assert (replica.length, replica.crc) == (size, crc32c(data))
@@ -71,7 +71,7 @@ def test_nothing_is_visible_before_publish(store: ChunkStore) -> None:
     assert store.handles() == [handle]
 
 
-def test_replicas_that_are_published_together_are_all_there(store: ChunkStore) -> None:
+def test_batch_publish_stores_all_replicas(store: ChunkStore) -> None:
     contents = {new_chunk_handle(): os.urandom(size) for size in (1, BLOCK_SIZE, VOLUME_CHUNK_MAX + BLOCK_SIZE)}
     writers = []
     for handle, data in contents.items():
@@ -98,7 +98,7 @@ def test_discarded_chunk_leaves_nothing_and_its_handle_is_free_again(store: Chun
 
 
 def test_discard_after_publish_keeps_the_replica(store: ChunkStore) -> None:
-    replica = put(store, b"data")  # `put` discards at its end
+    replica = put(store, b"data")  # `put` always calls `discard`
     assert content(store, replica.handle) == b"data"
 
 
@@ -126,7 +126,7 @@ def test_corrupt_piece_is_refused_on_arrival(store: ChunkStore) -> None:
     assert store.handles() == []
 
 
-def test_wrong_length_crc_and_emptiness_cannot_be_sealed(store: ChunkStore) -> None:
+def test_wrong_length_wrong_crc_and_empty_chunk_are_rejected(store: ChunkStore) -> None:
     writer = store.create(new_chunk_handle())
     with pytest.raises(InvalidArgument):
         writer.check(0, 0)
@@ -147,7 +147,7 @@ def test_nothing_follows_a_short_block(store: ChunkStore) -> None:
     writer.discard()
 
 
-def test_full_store_refuses_and_keeps_no_half_chunk(store: ChunkStore) -> None:
+def test_full_store_rejects_a_write_and_keeps_no_partial_chunk(store: ChunkStore) -> None:
     data = os.urandom(CAPACITY)
     with pytest.raises(DiskFull):
         put(store, data + data)
@@ -155,7 +155,7 @@ def test_full_store_refuses_and_keeps_no_half_chunk(store: ChunkStore) -> None:
     assert put(store, b"small").length == 5
 
 
-def test_deleted_replica_is_gone_but_a_present_reader_finishes(store: ChunkStore) -> None:
+def test_open_reader_survives_deletion(store: ChunkStore) -> None:
     replica = put(store, b"data")
     with store.open(replica.handle) as opened:
         assert store.delete(replica.handle)
@@ -167,7 +167,7 @@ def test_deleted_replica_is_gone_but_a_present_reader_finishes(store: ChunkStore
         store.verify(replica.handle)
 
 
-def test_deleting_what_is_not_there_is_reported_as_removed_too(store: ChunkStore) -> None:
+def test_deleting_a_missing_replica_is_reported_as_removed(store: ChunkStore) -> None:
     handle = new_chunk_handle()
     assert not store.delete(handle)
     assert store.changes.batch(10).removed == (handle,)
@@ -178,7 +178,7 @@ def test_handles_are_listed_ascending(store: ChunkStore) -> None:
     assert store.handles() == sorted(handles)
 
 
-def test_changes_tell_what_came_and_went(store: ChunkStore) -> None:
+def test_changes_list_added_and_removed_replicas(store: ChunkStore) -> None:
     first, second = put(store, b"first"), put(store, b"second")
     batch = store.changes.batch(10)
     assert batch.added == (first, second)
@@ -188,13 +188,13 @@ def test_changes_tell_what_came_and_went(store: ChunkStore) -> None:
     assert (batch.added, batch.removed) == ((), (first.handle,))
 
 
-def test_sound_replica_is_verified_and_kept(store: ChunkStore) -> None:
+def test_intact_replica_is_verified_and_kept(store: ChunkStore) -> None:
     replica = put(store, os.urandom(3 * BLOCK_SIZE + 1))
     assert store.verify(replica.handle)
     assert store.handles() == [replica.handle]
 
 
-def test_space_and_disk_reports_count_what_is_held(store: ChunkStore) -> None:
+def test_space_and_disk_reports_count_stored_replicas(store: ChunkStore) -> None:
     before = store.space()
     replica = put(store, os.urandom(1024 * 1024))
     after = store.space()
@@ -206,7 +206,7 @@ def test_space_and_disk_reports_count_what_is_held(store: ChunkStore) -> None:
     assert store.disks()[0].chunk_count == 0
 
 
-def test_checksums_are_given_for_whole_blocks_within_the_chunk_only(store: ChunkStore) -> None:
+def test_checksums_require_an_aligned_range_within_the_chunk(store: ChunkStore) -> None:
     data = os.urandom(2 * BLOCK_SIZE + 100)
     with store.open(put(store, data).handle) as opened:
         tail = opened.footer
@@ -224,7 +224,7 @@ def test_checksums_are_given_for_whole_blocks_within_the_chunk_only(store: Chunk
             checksums_of(tail, offset, length)
 
 
-def test_many_threads_write_read_and_delete_at_once(store: ChunkStore) -> None:
+def test_concurrent_writes_reads_and_deletes(store: ChunkStore) -> None:
     failures: list[Exception] = []
 
     def work() -> None:

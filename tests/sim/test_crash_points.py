@@ -1,11 +1,12 @@
-"""Does an operation that is interrupted at any of its steps leave nothing behind, and lose nothing?
+"""Tests that a client operation interrupted at any step loses no data and leaks nothing.
 
-Every acknowledged byte is readable, nothing in between is visible, no chunk stays that nobody holds, and what is
-counted is exact: before the garbage is collected and after it. The steps are counted; a new operation is covered by a
-line in tests/support/crash_points/operations.py. `CRASH_POINTS=all` interrupts at every step in
-every way, and looks after
-each; without it the client dies before every step and loses every answer, and the other faults strike at every third
-step. (A client that dies after a step leaves what one leaves that dies before the next.)
+Both before and after garbage collection, every acknowledged byte must be readable, no intermediate state may be
+visible, and usage counters must be exact. No unreferenced chunk may remain afterwards. To cover a new operation, add a
+line to tests/support/crash_points/operations.py.
+
+By default, the client dies before each step and loses each reply, and the other faults are injected at every third
+step. (Dying after a step leaves the same state as dying before the next.) `CRASH_POINTS=all` injects every fault at
+every step and collects garbage after each run.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from tests.support.crash_points.world import CrashPoints, CrashWorld, Fault
 pytestmark = pytest.mark.timeout(240)
 IS_WHOLE = os.environ.get("CRASH_POINTS") == "all"
 AT_EVERY_STEP = (Fault.ANSWER_LOST, Fault.DIES_BEFORE)
-OTHERS_EVERY = 3  # steps, the last one among them
+OTHERS_EVERY = 3  # steps, counted back from the last one
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +38,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CrashWorld]:
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_an_operation_interrupted_anywhere_loses_nothing_and_leaves_nothing(world: CrashWorld, name: str) -> None:
+def test_interrupted_operation_loses_and_leaks_nothing(world: CrashWorld, name: str) -> None:
     points = CrashPoints(world, name, OPERATIONS[name])
     for fault in Fault:
         every = 1 if IS_WHOLE or fault in AT_EVERY_STEP else OTHERS_EVERY
@@ -47,7 +48,7 @@ def test_an_operation_interrupted_anywhere_loses_nothing_and_leaves_nothing(worl
     assert not world.leaks()
 
 
-# --- would it find anything? Each of these takes one rule away.
+# --- mutation tests: each disables one safety rule, which the checks must detect
 
 
 def keep_orphans(patch: pytest.MonkeyPatch) -> None:
@@ -67,7 +68,7 @@ def forget_appenders(patch: pytest.MonkeyPatch) -> None:
     ("mutation", "name"),
     [(keep_orphans, "put-large"), (forget_outcomes, "concat"), (forget_appenders, "append-record")],
 )
-def test_a_missing_rule_is_found_out(
+def test_disabled_safety_rule_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutation: Callable[[pytest.MonkeyPatch], None], name: str
 ) -> None:
     world = CrashWorld(tmp_path)

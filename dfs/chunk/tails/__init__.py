@@ -1,1 +1,1 @@
-"""Open tails: the chunks that take records from appenders, until they are sealed into replicas."""
+"""Open tails: the last chunk of a file under record append, which accepts records until it is sealed."""

@@ -1,14 +1,13 @@
-"""The file of a tail: rounds of records, written where a sealed replica has them, and read back after a power cut.
+"""The on-disk format of an open tail, and its crash recovery (docs/internals/record-append.md).
 
-The bytes of the records stand from the beginning of the file on, as in a sealed replica; so to seal a tail is to cut
-the file (docs/internals/record-append.md). The journal of the rounds begins at JOURNAL_START,
-behind a hole; one sync covers
-both. It is frames: 16 bytes of the chunk handle, size of the head, 0, a CRC32C of sizes and head, the head (msgpack).
-The first head is a `TailStart`, each further one a `Round`. In format 1, which is still read, the journal was all of
-the file, and the data of a round followed its head.
+Record data starts at offset 0, as in a sealed replica, so a tail can be sealed in place by truncating it. Records are
+committed in batches called rounds. The journal of rounds starts at JOURNAL_START, after a hole, and one fsync covers
+both data and journal. A journal frame consists of the 16-byte chunk handle, the size of the head, 0, a CRC32C of the
+sizes and the head, and the head (msgpack). The first head is a `TailStart`, and each later one is a `Round`. In format
+1, which is still readable, the whole file is the journal and the data of each round follows its head.
 
-The seal, a file beside it, is what the tail was sealed as. It is durable before the tail's file is cut: from then on
-the tail has this length for ever, and its journal is no longer needed.
+A separate seal file records the final length and CRC. It is made durable before the tail is truncated; from then on the
+length is fixed and the journal is not needed.
 """
 
 from __future__ import annotations
@@ -28,26 +27,26 @@ import msgspec
 from dfs.checksum import BLOCK_SIZE, Buffer, combine, crc32c
 from dfs.chunk.descriptors import opened_fd
 from dfs.chunk.identity import TAIL_SUFFIX, sync_directory
-from dfs.chunk.layout import CHUNK_SIZE_MAX, TAIL_SIZE_MAX
+from dfs.chunk.layout import CHUNK_SIZE_MAX, FOOTER_SIZE_MAX
 from dfs.chunk.tails.order import Ledger
-from dfs.chunk.writeback import start_writeback, write_anew
+from dfs.chunk.writeback import rewrite_pages, start_writeback
 from dfs.errors import ChunkCorrupt, DfsError, TailClosed, VersionMismatch
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.parts import AppenderState, RecordGroup
 from dfs.system.file_handle import write_at
 
 FORMAT_VERSION = 2
-JOURNAL_START = CHUNK_SIZE_MAX + -(-TAIL_SIZE_MAX // BLOCK_SIZE) * BLOCK_SIZE  # behind the largest sealed replica
-WRITEBACK_SIZE = 256 * 1024  # bytes of a round from which it pays to let the disk begin before the sync
-READ_SIZE = 16 * BLOCK_SIZE  # bytes read at a time for the checksums of blocks
+JOURNAL_START = CHUNK_SIZE_MAX + -(-FOOTER_SIZE_MAX // BLOCK_SIZE) * BLOCK_SIZE  # past the largest sealed replica
+WRITEBACK_SIZE = 256 * 1024  # for rounds of at least this size, start writeback before the fsync
+READ_SIZE = 16 * BLOCK_SIZE  # bytes per read when computing block checksums
 
 _SIZES = struct.Struct("<III")  # head size, data size, CRC32C of both and the head
 FRAME_SIZE = ID_SIZE + _SIZES.size
-HEAD_SIZE_MAX = 16 * 1024 * 1024  # bytes; a larger one is damage
+HEAD_SIZE_MAX = 16 * 1024 * 1024  # bytes; a larger size indicates corruption
 
 
 class TailStart(msgspec.Struct, frozen=True, array_like=True):
-    """What a tail is made with."""
+    """The first journal entry: the tail's offset in the file, its limits and its initial deduplication table."""
 
     base: int
     size_max: int
@@ -56,12 +55,12 @@ class TailStart(msgspec.Struct, frozen=True, array_like=True):
     format: int = 1
 
     def ledger(self) -> Ledger:
-        """Return the table before the first record."""
+        """Return the ledger as it was before the first record."""
         return Ledger(self.base, self.size_max, self.record_size_max, self.appenders)
 
 
 class Round(msgspec.Struct, frozen=True, array_like=True):
-    """Records that became durable together, at `offset` of the chunk."""
+    """A batch of records committed with one fsync, starting at `offset` in the chunk."""
 
     offset: int
     groups: tuple[RecordGroup, ...]
@@ -78,12 +77,12 @@ class Round(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True)
 class TailContent:
-    """What a file was found to hold."""
+    """The parsed content of a tail file."""
 
     start: TailStart
-    rounds: list[tuple[Round, int]] = field(default_factory=list)  # with the position of its data in the file
+    rounds: list[tuple[Round, int]] = field(default_factory=list)  # each with the file offset of its data
     length: int = 0  # bytes of records
-    end: int = 0  # of the last whole frame in the journal
+    end: int = 0  # end of the last complete frame, relative to the journal
 
 
 HeadT = TypeVar("HeadT")
@@ -93,36 +92,36 @@ _ROUND: msgspec.msgpack.Decoder[Round] = msgspec.msgpack.Decoder(Round)
 
 
 def check_records(groups: Iterable[RecordGroup], data: Buffer) -> None:
-    """Raise `ChunkCorrupt` unless `data` are these records."""
+    """Raise `ChunkCorrupt` unless `data` matches the lengths and checksums of the records in `groups`."""
     view, position = memoryview(data), 0
     for group in groups:
         if len(group.lengths) != len(group.crcs) or min(group.lengths, default=1) < 1:
-            raise ChunkCorrupt(f"{len(group.lengths)} records with {len(group.crcs)} checksums are not possible")
+            raise ChunkCorrupt(f"invalid group of {len(group.lengths)} records and {len(group.crcs)} checksums")
         for length, crc in zip(group.lengths, group.crcs, strict=True):
             if crc32c(view[position : position + length]) != crc:
                 raise ChunkCorrupt(f"a record of {length} bytes does not match its checksum on arrival; send it again")
             position += length
     if position != len(view):
-        raise ChunkCorrupt(f"{len(view)} bytes came for records of {position} bytes; send them again")
+        raise ChunkCorrupt(f"expected {position} bytes of records, got {len(view)}; send them again")
 
 
 class TailFile:
-    """A tail on disk that this process made: it may be appended to and read. A round is one thread's at a time."""
+    """A tail file created by this process, open for appending and reading. Only one round may run at a time."""
 
     def __init__(self, path: Path, handle: ChunkHandle, fd: int, end: int) -> None:
         self.path = path
         self.handle = handle
-        self.length = 0  # bytes of records, all of them synced
-        self.end = end  # of the journal
+        self.length = 0  # bytes of fsynced records
+        self.end = end  # file offset of the end of the journal
         self._fd = fd
         self._writing = threading.Lock()
         self._is_ended = False
-        self._ends = array("Q")  # of each record
+        self._ends = array("Q")  # end offset of each record
         self._crcs = array("I")
 
     @classmethod
     def create(cls, path: Path, handle: ChunkHandle, start: TailStart) -> TailFile:
-        """Make the file, durably; raise OSError (FileExistsError: this tail was made before)."""
+        """Create the file durably. Raise `OSError`, in particular `FileExistsError` if the tail already exists."""
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             frame = encode_start(handle, start)
@@ -136,9 +135,9 @@ class TailFile:
         return cls(path, handle, fd, JOURNAL_START + len(frame))
 
     def stage(self, data: Buffer) -> None:
-        """Write the data of the next round; nothing of it counts before `append`.
+        """Write the data of the next round, which stays uncommitted until `append`.
 
-        Raise OSError, or `TailClosed` after `end_writing`.
+        Raise `OSError`, or `TailClosed` after `end_writing`.
         """
         with self._writing:
             self._check_open()
@@ -147,7 +146,7 @@ class TailFile:
             start_writeback(self._fd, self.length, len(data))
 
     def append(self, item: Round) -> None:
-        """Make a round durable whose data are staged; raise as `stage`, then nothing may be appended any more."""
+        """Commit a round whose data is staged. Raise like `stage`; after an error, the caller must not append again."""
         frame = encode_round(self.handle, item)
         with self._writing:
             self._check_open()
@@ -155,7 +154,7 @@ class TailFile:
                 write_at(self._fd, frame, self.end)
                 os.fdatasync(self._fd)
             except OSError:
-                os.ftruncate(self._fd, self.end)  # else the next start would believe the round; may fail the disk, too
+                os.ftruncate(self._fd, self.end)  # otherwise recovery would accept the round; this call can fail too
                 raise
         for length, crc in item.records():
             self.length += length
@@ -165,15 +164,15 @@ class TailFile:
 
     def _check_open(self) -> None:
         if self._is_ended:
-            raise TailClosed(f"tail {id_text(self.handle)} was sealed while a round of it was under way")
+            raise TailClosed(f"tail {id_text(self.handle)} was sealed during an append")
 
     def end_writing(self) -> None:
-        """Let nothing be written any more: the file is about to become a sealed replica."""
+        """Reject further writes, because the file is about to become a sealed replica."""
         with self._writing:
             self._is_ended = True
 
     def read(self, offset: int, committed: int, size_max: int) -> tuple[int, list[int], list[int], bytes]:
-        """Return (start, lengths, CRCs, bytes) of whole records below `committed`, from the one at `offset` on."""
+        """Return (start, lengths, CRCs, data) of whole records below `committed`, from the one containing `offset`."""
         first = index = bisect_right(self._ends, offset)
         start = position = self._ends[index - 1] if index else 0
         lengths: list[int] = []
@@ -186,16 +185,16 @@ class TailFile:
         return start, lengths, list(self._crcs[first:index]), _read_all(self._fd, start, position - start)
 
     def __del__(self) -> None:
-        os.close(self._fd)  # not before the last reader has let go: the number would be another file's
+        os.close(self._fd)  # only after the last reader is gone, because the descriptor number could be reused
 
 
 class TailLog:
-    """A tail's file as it is found: by a server that restarted, or to make a sealed replica of it."""
+    """A tail file parsed from disk, after a restart or for sealing."""
 
     def __init__(self, path: Path, handle: ChunkHandle, *, is_checked: bool = False) -> None:
-        """Read and check all of it; raise `ChunkCorrupt` when it is damaged, OSError when it cannot be read.
+        """Read and verify the file; raise `ChunkCorrupt` if it is corrupt, or `OSError` if it cannot be read.
 
-        `is_checked`: only read the journal; the caller compares the data it needs with `crc`.
+        With `is_checked`, read only the journal; the caller must verify the data against `crc`.
         """
         self.path = path
         self._handle = handle
@@ -205,32 +204,32 @@ class TailLog:
         self.length = self._content.length
 
     def make_durable(self) -> None:
-        """See to it that all of it is on the disk, whatever became of the process that wrote it; raise OSError.
+        """Make the file durable even if its writer crashed or its last fsync failed. May raise `OSError`.
 
-        Of the data only the last round is in question: no frame is written before the round before it was synced.
-        Nobody may make a replica of the file meanwhile.
+        Only the journal and the last round's data are rewritten, because no frame is written until the previous round
+        is fsynced. The caller must ensure that the file is not sealed concurrently.
         """
         journal = JOURNAL_START if self.path.suffix == TAIL_SUFFIX else 0
         with opened_fd(self.path, os.O_RDWR | os.O_NOFOLLOW) as fd:
-            write_anew(fd, journal, journal + self._content.end)
+            rewrite_pages(fd, journal, journal + self._content.end)
             for item, position in self._content.rounds[-1:]:
-                write_anew(fd, position, position + item.size)
+                rewrite_pages(fd, position, position + item.size)
             os.fdatasync(fd)
 
     def ledger(self, length: int) -> Ledger:
-        """Return the table for exactly the first `length` bytes."""
+        """Replay the rounds in the first `length` bytes and return the resulting ledger."""
         ledger = self._content.start.ledger()
         for item, _ in self._rounds(length):
             for group in item.groups:
                 if ledger.admit(group).fresh != group:
-                    raise ChunkCorrupt(f"the log of tail {id_text(self._handle)} repeats a record")
+                    raise ChunkCorrupt(f"the journal of tail {id_text(self._handle)} contains a duplicate record")
         return ledger
 
     def record_count(self, length: int) -> int:
         return sum(len(group.lengths) for item, _ in self._rounds(length) for group in item.groups)
 
     def crc(self, length: int) -> int:
-        """Return the CRC32C of the first `length` bytes, by those of the records: some microseconds for each."""
+        """Return the CRC32C of the first `length` bytes by combining the record CRCs (a few microseconds each)."""
         crc = 0
         for item, _ in self._rounds(length):
             for size, record_crc in item.records():
@@ -251,7 +250,7 @@ class TailLog:
 
 
 def read_data(path: Path, length: int) -> Iterator[bytes]:
-    """Yield the first `length` bytes of a file of this format, in pieces of whole blocks; raise OSError."""
+    """Yield the first `length` bytes of a format 2 tail in block-aligned pieces. May raise `OSError`."""
     with path.open("rb", buffering=0) as file:
         for start in range(0, length, READ_SIZE):
             yield _read_all(file.fileno(), start, min(READ_SIZE, length - start))
@@ -267,39 +266,39 @@ def encode_round(handle: ChunkHandle, item: Round) -> bytes:
 
 
 def encode_frame(handle: ChunkHandle, head: bytes) -> bytes:
-    """Return a head as it stands in a file, with what proves it whole."""
+    """Return the journal frame for `head`: handle, sizes, CRC and the head itself."""
     sizes = struct.pack("<II", len(head), 0)
     return handle + sizes + struct.pack("<I", crc32c(head, crc32c(sizes))) + head
 
 
-def understood(decoder: msgspec.msgpack.Decoder[HeadT], head: bytes, handle: ChunkHandle) -> HeadT:
-    """Return what a head says whose frame is whole; raise `VersionMismatch` when it says what is not known here.
+def decode_head(decoder: msgspec.msgpack.Decoder[HeadT], head: bytes, handle: ChunkHandle) -> HeadT:
+    """Decode the head of an intact frame; raise `VersionMismatch` if it has an unknown type or extra fields.
 
-    Decoders drop further fields without a word. What was dropped is missing when the result is encoded again.
+    The decoder silently drops extra fields, so they are detected by re-encoding the result and comparing sizes.
     """
     try:
         found = decoder.decode(head)
         if len(_ENCODER.encode(found)) >= len(head):
             return found
-        reason = "it has further fields"
+        reason = "it has unknown fields"
     except (msgspec.MsgspecError, RecursionError) as error:
         reason = str(error)
-    raise VersionMismatch(f"a newer program wrote tail {id_text(handle)} ({reason}); upgrade this chunk server")
+    raise VersionMismatch(f"a newer version of dfs wrote tail {id_text(handle)} ({reason}); upgrade this chunk server")
 
 
 def parse_tail(fd: int, handle: ChunkHandle, *, is_inline: bool = False, is_checked: bool = False) -> TailContent:
-    """Take in whole rounds up to the first that is not; what follows it may only be a torn end.
+    """Parse the rounds up to the first incomplete or corrupt one, which must be a torn final write.
 
-    `is_inline`: in format 1; `is_checked`: the data need not be read. Raise `ChunkCorrupt` when the beginning is not
-    there, or whole rounds stand behind one that is not, `VersionMismatch` for what a newer program wrote.
+    `is_inline` selects format 1, and `is_checked` skips verifying the data. Raise `ChunkCorrupt` if the first frame is
+    missing or an intact frame follows a corrupt round, and `VersionMismatch` for a newer format.
     """
     start = 0 if is_inline else JOURNAL_START
     journal = _read_all(fd, start, max(0, os.fstat(fd).st_size - start))
     found = _next_frame(journal, 0, handle)
     if found is None:
-        raise ChunkCorrupt(f"the file of tail {id_text(handle)} does not begin like one")
+        raise ChunkCorrupt(f"the file of tail {id_text(handle)} has no valid initial journal frame")
     head, position, _ = found
-    content = TailContent(understood(_START, head, handle), end=position)
+    content = TailContent(decode_head(_START, head, handle), end=position)
     if content.start.format != (1 if is_inline else FORMAT_VERSION):
         raise VersionMismatch(
             f"tail {id_text(handle)} has format {content.start.format}, this chunk server reads formats 1 and "
@@ -312,8 +311,8 @@ def parse_tail(fd: int, handle: ChunkHandle, *, is_inline: bool = False, is_chec
         content.end = end
     if _has_frame(journal, content.end + 1, handle):
         raise ChunkCorrupt(
-            f"tail {id_text(handle)} is damaged at byte {content.end} of its journal: whole rounds stand behind it, so "
-            "this is no torn end"
+            f"tail {id_text(handle)} is corrupt at byte {content.end} of its journal: intact rounds follow, so this "
+            "is not a torn write"
         )
     return content
 
@@ -321,13 +320,13 @@ def parse_tail(fd: int, handle: ChunkHandle, *, is_inline: bool = False, is_chec
 def _next_round(
     fd: int, journal: bytes, content: TailContent, handle: ChunkHandle, is_checked: bool
 ) -> tuple[Round, int, int] | None:
-    """Return the round at the end of what is known, the position of its data in the file, and its end."""
+    """Return the next valid round, the file offset of its data and its end in the journal, or None."""
     found = _next_frame(journal, content.end, handle)
     if found is None:
         return None
     head, end, inline_size = found
     is_inline = content.start.format == 1
-    item = understood(_ROUND, head, handle)
+    item = decode_head(_ROUND, head, handle)
     position = end if is_inline else item.offset
     try:
         if item.offset != content.length or not 0 <= item.size <= CHUNK_SIZE_MAX - item.offset:
@@ -340,9 +339,9 @@ def _next_round(
 
 
 def _next_frame(data: bytes, position: int, handle: ChunkHandle) -> tuple[bytes, int, int] | None:
-    """Return (head, position of the data, size of the data) of the whole frame at `position`, None when there is none.
+    """Return (head, data offset, data size) of the intact frame at `position`, or None.
 
-    The head is whole by its CRC; the data are only known to be there.
+    The head is verified by its CRC. The data is only checked to be present.
     """
     if data[position : position + ID_SIZE] != handle or len(data) < position + FRAME_SIZE:
         return None
@@ -356,7 +355,7 @@ def _next_frame(data: bytes, position: int, handle: ChunkHandle) -> tuple[bytes,
 
 
 def _has_frame(data: bytes, position: int, handle: ChunkHandle) -> bool:
-    """Whether a whole frame begins anywhere behind `position`."""
+    """Return whether an intact frame starts at or after `position`."""
     while (position := data.find(handle, position)) >= 0:
         if _next_frame(data, position, handle) is not None:
             return True
@@ -365,7 +364,7 @@ def _has_frame(data: bytes, position: int, handle: ChunkHandle) -> bool:
 
 
 def _read_all(fd: int, offset: int, size: int) -> bytes:
-    """Return `size` bytes, fewer at the end of the file."""
+    """Read `size` bytes, or fewer at the end of the file."""
     data = os.pread(fd, size, offset)
     while 0 < len(data) < size and (more := os.pread(fd, size - len(data), offset + len(data))):
         data += more
@@ -376,7 +375,7 @@ SEAL_SUFFIX = ".seal"
 
 
 class Seal(msgspec.Struct, frozen=True, array_like=True):
-    """The first `length` bytes, with CRC32C `crc`, are the chunk; which appenders are to be kept, and which dropped."""
+    """The final length and CRC32C of a sealed tail, with the appenders to retain and those that closed."""
 
     length: int
     crc: int
@@ -392,9 +391,9 @@ def seal_path(path: Path, handle: ChunkHandle) -> Path:
 
 
 def write_seal(path: Path, handle: ChunkHandle, seal: Seal) -> None:
-    """Write a seal durably, over one that a crash or a failed sync left; raise OSError.
+    """Write a seal durably, overwriting any left by a crash or a failed fsync. May raise `OSError`.
 
-    That one may be whole and the tail cut already: it is never shorter than it was while it is written over.
+    The file is not opened with O_TRUNC: the existing seal may be valid and the tail's journal already removed.
     """
     with opened_fd(path, os.O_WRONLY | os.O_CREAT) as fd:
         frame = encode_frame(handle, _ENCODER.encode(seal))
@@ -405,12 +404,12 @@ def write_seal(path: Path, handle: ChunkHandle, seal: Seal) -> None:
 
 
 def read_seal(path: Path, handle: ChunkHandle) -> Seal | None:
-    """Return the seal, None when there is none or it was not finished (the tail is whole then).
+    """Return the seal, or None if it is missing or incomplete, in which case the tail still has its journal.
 
-    Raise OSError, or `VersionMismatch` for a seal that a newer program wrote: the tail may be cut already.
+    Raise `OSError`, or `VersionMismatch` for a seal in a newer format, whose tail may already be truncated.
     """
     try:
         found = _next_frame(path.read_bytes(), 0, handle)
     except FileNotFoundError:
         return None
-    return None if found is None else understood(_SEAL, found[0], handle)
+    return None if found is None else decode_head(_SEAL, found[0], handle)

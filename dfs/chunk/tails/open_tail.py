@@ -1,7 +1,7 @@
-"""One open tail at work: rounds of the head, rounds that come down the chain, and the fence
-(docs/internals/record-append.md).
+"""Chain replication and fencing for one open tail (docs/internals/record-append.md).
 
-Nothing is acknowledged after a fence. Every failure ends the tail for ever: no step here is tried again.
+The head of the chain orders appends into batches called rounds, and each server stores and forwards them. Nothing is
+acknowledged after a fence. Any failure closes the tail permanently; no step is retried.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ from dfs.ids import id_text
 from dfs.net.messages import AppendRecords, AppendRecordsReply, ReplicateRecords
 from dfs.net.parts import RecordGroup
 
-ROUND_SIZE_MAX = 16 * 1024 * 1024  # bytes taken into one round, if it is more than one group
+ROUND_SIZE_MAX = 16 * 1024 * 1024  # bytes per round, unless it consists of a single group
 ROUND_GROUPS_MAX = 256  # groups in one round
-ROUND_TIMEOUT_S = 5.0  # for the rest of the chain to take a round and sync it
+ROUND_TIMEOUT_S = 5.0  # timeout for the downstream servers to receive and fsync a round
 
 
 class Receipt(Protocol):
-    """A round that is on its way down the chain."""
+    """The pending acknowledgement of a round that was forwarded down the chain."""
 
     def wait(self) -> None:
-        """Return when all servers there have it on disk; raise an error whose `failed` names who has not."""
+        """Wait until all downstream servers have the round on disk. An error's `failed` detail names the server."""
 
     def abandon(self) -> None:
-        """Do not wait for it; harmless after `wait`."""
+        """Stop waiting for the acknowledgement. A no-op after `wait`."""
 
 
 Forward = Callable[[ReplicateRecords, Buffer, Deadline], Receipt]  # sends a round to the next server
-Judge = Callable[[OSError, str], DfsError]  # what an error of the operating system means, and does, to the disk
-CheckRoom = Callable[[int], None]  # raises when the disk has no room for so many bytes above its reserve
+ErrorHandler = Callable[[OSError, str], DfsError]  # translates an OSError and updates the disk's health
+CheckSpace = Callable[[int], None]  # raises if the disk lacks this many bytes above its reserve
 
 
 @dataclass(slots=True)
 class _Job:
-    """A request that waits for its round."""
+    """An append request waiting for its round."""
 
     request: AppendRecords
     data: Buffer
@@ -52,40 +52,42 @@ class _Job:
 
 
 class OpenTail:
-    """A tail that this process made and has served ever since. Safe in any thread."""
+    """A tail that this process created and has served without interruption. Thread-safe."""
 
     def __init__(
         self,
         file: TailFile,
         ledger: Ledger,
         forward: Forward | None,
-        judge: Judge = lambda error, doing: DiskFailed(f"{doing} failed: {error.strerror or error}"),
+        handle_error: ErrorHandler = lambda error, operation: DiskFailed(
+            f"{operation} failed: {error.strerror or error}"
+        ),
         *,
         is_head: bool = True,
-        check_room: CheckRoom = lambda _: None,
+        check_space: CheckSpace = lambda _: None,
     ) -> None:
-        """`forward`: the way to the rest of the chain, None at its end. `is_head`: as the master made this tail."""
+        """`forward` sends a round downstream and is None on the last server. The master assigns `is_head`."""
         self.handle = file.handle
         self.file = file
         self.durable = 0  # bytes on this server's disk
-        self._ledger = ledger  # in use at the head only
+        self._ledger = ledger  # used only on the head of the chain
         self._forward = forward
-        self._judge = judge
-        self._check_room = check_room
+        self._handle_error = handle_error
+        self._check_space = check_space
         self._is_head = is_head
         self._changed = threading.Condition()
-        self._writing = threading.Lock()  # held by the one round that comes down the chain
+        self._writing = threading.Lock()  # serializes the rounds received from upstream
         self._queue: list[_Job] = []
         self._is_running = False
-        self._committed = 0  # bytes on all servers of the chain; only the head knows
+        self._committed = 0  # bytes durable on the whole chain; maintained only on the head
         self._is_fenced = False
         self._failure = ""
-        self._failed = ""  # addresses to leave out in the next chain
+        self._failed = ""  # addresses to exclude from the next chain
 
     # --- the head ---------------------------------------------------------------------------------------
 
     def append(self, request: AppendRecords, data: Buffer) -> AppendRecordsReply:
-        """Return when the records are durable on the whole chain; raise as `Ledger.admit`, or `TailClosed`."""
+        """Append records and wait until the whole chain has them on disk; raise like `Ledger.admit`."""
         job = _Job(request, data)
         self._check_role(is_head=True)
         with self._changed:
@@ -102,8 +104,8 @@ class OpenTail:
                 jobs = self._take_jobs()
             try:
                 self._run_round(jobs)
-            except BaseException:  # what was admitted may not be in the file: nothing may be ordered behind it
-                self._fail("a round ended without a result; this is a bug of dfs", "")
+            except BaseException:  # admitted records may be missing from the file, so nothing may follow them
+                self._fail("a round ended without a result; this is a bug in dfs", "")
                 raise
             finally:
                 with self._changed:
@@ -123,7 +125,7 @@ class OpenTail:
         return taken
 
     def _run_round(self, jobs: list[_Job]) -> None:
-        """Order, store and replicate what is new in these requests, and answer all of them."""
+        """Order, store and replicate the new records in these requests, and set the result of each."""
         with self._changed:
             if self._is_fenced:
                 return
@@ -143,42 +145,42 @@ class OpenTail:
         try:
             return self._ledger.admit(job.request.group)
         except DfsError as error:
-            job.answer = error.with_traceback(None)  # it would keep this frame, and so the job's data, in a circle
+            job.answer = error.with_traceback(None)  # the traceback would keep the job's data in a reference cycle
             return None
 
     # --- every server -------------------------------------------------------------------------------------
 
     def replicate(self, message: ReplicateRecords, data: Buffer) -> int:
-        """Take the next round from the server before; return the length when it is durable here and below."""
+        """Store a round from upstream, and return the tail's length once it is durable here and downstream."""
         self._check_role(is_head=False)
         with self._writing:
             if message.offset != self.file.length:
-                self._fail(f"a round for {message.offset} came, the tail ends at {self.file.length}", "")
+                self._fail(f"received a round at offset {message.offset}, but the tail ends at {self.file.length}", "")
             if not self._store(message, data, is_head=False):
                 raise self._closed()
             return self.file.length
 
     def _check_role(self, *, is_head: bool) -> None:
-        """Raise `InvalidArgument` when the tail has the other role: rounds of both kinds would spoil its order."""
+        """Raise `InvalidArgument` if this server has the other role. Mixing both roles would break the ordering."""
         if self._is_head is not is_head:
             role = "the head" if self._is_head else "not the head"
             raise InvalidArgument(f"this server is {role} of the chain of tail {id_text(self.handle)}")
 
     def _store(self, message: ReplicateRecords, data: Buffer, *, is_head: bool) -> bool:
-        """Write a round here and below; whether all of that happened before a fence. A failure ends the tail."""
+        """Write a round locally and downstream, and return whether it succeeded. A failure closes the tail."""
         if self._is_over():
             return False
         receipt = None
         try:
-            self._check_room(len(data))
-            if self._forward is not None:  # first: the last server of a chain is what the others wait for
+            self._check_space(len(data))
+            if self._forward is not None:  # forward first: the last server in the chain is on the critical path
                 receipt = self._forward(message, data, Deadline.after(ROUND_TIMEOUT_S))
-            with self._errors_judged():
+            with self._translate_errors():
                 self.file.stage(data)
                 self.file.append(Round(message.offset, message.groups))
             with self._changed:
                 if self._is_over():
-                    return False  # the fence has told a shorter length: this round must never be acknowledged
+                    return False  # the fence reported a shorter length, so this round must never be acknowledged
                 self.durable = self.file.length
             if receipt is not None:
                 receipt.wait()
@@ -195,13 +197,13 @@ class OpenTail:
         return True
 
     @contextlib.contextmanager
-    def _errors_judged(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            raise self._judge(error, f"writing tail {id_text(self.handle)}") from None
+            raise self._handle_error(error, f"writing tail {id_text(self.handle)}") from None
 
-    def _is_over(self) -> bool:  # asked each time: another thread fences
+    def _is_over(self) -> bool:  # a method, because another thread can fence between two checks
         return self._is_fenced
 
     def _fail(self, reason: str, failed: str) -> None:
@@ -213,27 +215,27 @@ class OpenTail:
 
     def _closed(self) -> TailClosed:
         why = self._failure or "it was sealed"
-        text = f"tail {id_text(self.handle)} takes no more records ({why}); ask a master for the next one"
+        text = f"tail {id_text(self.handle)} is closed ({why}); request a new tail from the master"
         return TailClosed(text, failed=self._failed) if self._failed else TailClosed(text)
 
     def fence(self) -> int:
-        """Let nothing be acknowledged from now on; return the bytes that are durable here."""
+        """Stop acknowledging rounds, and return the number of bytes that are durable on this server."""
         with self._changed:
             self._is_fenced = True
             self._changed.notify_all()
             return self.durable
 
     def end(self) -> None:
-        """Fence, and let nothing be written to the file any more: it is about to become a sealed replica."""
+        """Fence the tail and reject further writes to its file, which is about to become a sealed replica."""
         self.fence()
         self.file.end_writing()
 
     # --- reading ------------------------------------------------------------------------------------------
 
     def wait_committed(self, offset: int, wait_s: float) -> int:
-        """Return what is committed as soon as it is beyond `offset`, or after `wait_s`; raise `TailClosed`.
+        """Return the committed length as soon as it exceeds `offset`, or after `wait_s`.
 
-        A fenced tail tells nothing: what was appended after it was sealed stands elsewhere.
+        Raise `TailClosed` if the tail is fenced: its length may be stale, because later appends go to a new tail.
         """
         until_s = time.monotonic() + wait_s
         with self._changed:
@@ -254,6 +256,6 @@ def _fresh_data(data: Buffer, group: RecordGroup, admission: Admission) -> Buffe
 
 
 def check_read(offset: int, committed: int) -> None:
-    """Raise `StaleReplica` when a reader knows of more than is committed here."""
+    """Raise `StaleReplica` if a reader's offset is beyond the committed length."""
     if offset > committed:
-        raise StaleReplica(f"byte {offset} of a tail was asked for, {committed} are committed; locate the file again")
+        raise StaleReplica(f"offset {offset} is beyond the tail's committed length {committed}; locate the file again")

@@ -1,7 +1,7 @@
-"""The tails of one chunk server: the messages 0x0410 to 0x041b, the way down the chain, and replicas made of tails.
+"""The record append service of a chunk server: creates, replicates, fences and seals tails.
 
-A tail is open only in the process that made it. One that is found on disk at the start takes nothing more: it only says
-what it holds, and can be published (docs/internals/record-append.md).
+It handles messages 0x0410 to 0x041b. A tail is writable only in the process that created it. A tail found on disk at
+startup accepts no records; it can only be fenced and published (docs/internals/record-append.md).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE, Buffer, block_checksums, combine_blocks, crc32c
 from dfs.chunk.chain import PeerConnections
-from dfs.chunk.descriptors import is_there
+from dfs.chunk.descriptors import path_exists
 from dfs.chunk.disk import Disk
 from dfs.chunk.heartbeat import LeaderConnection
 from dfs.chunk.identity import COPY_SUFFIX, TAIL_FOLDER, TAIL_SUFFIX, sync_directory
@@ -48,15 +48,15 @@ from dfs.net.blocking import Channel, Received, expect
 from dfs.net.parts import HeldTail, RecordGroup
 from dfs.net.stream import BufferPool
 
-TAILS_MAX = 1024  # open at the same time on one server
-PAYLOAD_TIMEOUT_S = 30.0  # for the records of a request whose head is here
-REPLY_TIMEOUT_S = 30.0  # for a peer to take a reply
-CREATE_TIMEOUT_S = 5.0  # for the rest of a chain to make its tails
-TAIL_PAYLOAD_MAX = CHUNK_SIZE_MAX // m.RECORDS_PER_CHUNK_MIN  # bytes with one message: the largest possible record
+TAILS_MAX = 1024  # open tails per server
+PAYLOAD_TIMEOUT_S = 30.0  # timeout for receiving the records after the message header
+REPLY_TIMEOUT_S = 30.0  # timeout for sending a reply
+CREATE_TIMEOUT_S = 5.0  # timeout for the downstream servers to create their tails
+TAIL_PAYLOAD_MAX = CHUNK_SIZE_MAX // m.RECORDS_PER_CHUNK_MIN  # bytes per message: the largest possible record
 assert TAIL_PAYLOAD_MAX >= ROUND_SIZE_MAX
-COMBINED_RECORDS_MAX = 4096  # of a tail, whose checksums are combined in less time than their bytes are read again
-LARGE_RECORD_SIZE = 64 * 1024  # bytes of a record, on average, from which each is received and checked by itself
-BUFFERS_KEPT = 8  # of GROUP_SIZE_MAX each, for large records on their way through here; what is more is made anew
+COMBINED_RECORDS_MAX = 4096  # up to this many records, combining their CRCs is faster than rereading the data
+LARGE_RECORD_SIZE = 64 * 1024  # average record size from which records are received and verified one by one
+BUFFERS_KEPT = 8  # pooled receive buffers of GROUP_SIZE_MAX bytes; more are allocated on demand
 PUBLISH_PIECE_SIZE = 16 * BLOCK_SIZE  # bytes written at a time
 
 TAIL_MESSAGES = (m.AppendRecords, m.CreateTail, m.FenceTail, m.PublishTail, m.ReadTail, m.ReplicateRecords)
@@ -67,23 +67,23 @@ CheckToken = Callable[[bytes, ChunkHandle, Rights], None]
 
 
 class TailService:
-    """All tails of one server; `answer` runs in the thread of a connection."""
+    """Manages the tails of one server. `answer` runs in the connection's thread."""
 
     def __init__(
         self, disks: Sequence[Disk], store: ChunkStore, peers: PeerConnections, check_token: CheckToken
     ) -> None:
-        """`disks`: where tails are kept, in a folder of each."""
+        """Tails are stored in the `tails/` directory of each of the `disks`."""
         self._store = store
         self._peers = peers
         self._check_token = check_token
         self._budget = ByteBudget("records", APPENDS_SIZE_MAX)
         self._buffers = BufferPool(m.GROUP_SIZE_MAX, BUFFERS_KEPT)
         self._lock = threading.Lock()
-        self._publishing = threading.Lock()  # one at a time: it takes a whole chunk of memory
+        self._publishing = threading.Lock()  # one at a time, because publishing can buffer a whole chunk
         self._open: dict[ChunkHandle, OpenTail] = {}
         self._paths: dict[ChunkHandle, Path] = {}
-        self._folders = TailFolders(disks)
-        for path in self._folders.load():
+        self._directories = TailDirectories(disks)
+        for path in self._directories.load():
             if (handle := tail_handle(path)) is not None:
                 is_of_format_1 = not path.suffix
                 self._paths[handle] = path if is_of_format_1 else path.with_suffix(TAIL_SUFFIX)
@@ -93,20 +93,20 @@ class TailService:
     # --- messages -------------------------------------------------------------------------------------------
 
     def answer(self, channel: Channel, received: Received) -> None:
-        """Answer one of TAIL_MESSAGES; raise only when the connection cannot be used any more."""
+        """Receive and answer one of TAIL_MESSAGES. Raise only if the connection is unusable."""
         message, size = received.message, received.payload_size
         groups = _groups_of(message)
         if size > TAIL_PAYLOAD_MAX or size != sum(sum(group.lengths) for group in groups):
-            raise errors.ProtocolError(f"{type(message).__name__} came with {size} bytes that are not its records'")
+            raise errors.ProtocolError(f"{type(message).__name__} has an invalid payload size of {size} bytes")
         payload: bytes | None = None
         try:
-            # A round of another server must not wait for memory: that server's own rounds may be what it waits for.
-            with self._budget.lent(size if isinstance(message, m.AppendRecords) else 0):
+            # Replicated rounds bypass the budget: two servers waiting for each other's memory would deadlock.
+            with self._budget.reserved(size if isinstance(message, m.AppendRecords) else 0):
                 data = self._buffers.take(size)
                 receive_records(channel, groups, data)
-                reply, payload = self._carry_out(message, data)
+                reply, payload = self._execute(message, data)
         except errors.DfsError as error:
-            if channel.is_broken:  # lost, or only refused before its payload was read
+            if channel.is_broken:  # the connection was lost, or the request was rejected before its payload was read
                 if not isinstance(error, errors.Overloaded):
                     raise
                 channel.skip_payload(size, Deadline.after(PAYLOAD_TIMEOUT_S))
@@ -115,12 +115,12 @@ class TailService:
         channel.send(reply, Deadline.after(REPLY_TIMEOUT_S), request_id=received.request_id, payload=payload)
 
     def reply(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
-        """Carry one of TAIL_MESSAGES out; return the reply with its payload, or raise."""
+        """Verify and execute one of TAIL_MESSAGES, and return the reply and its payload."""
         check_records(_groups_of(request), data)
-        return self._carry_out(request, data)
+        return self._execute(request, data)
 
-    def _carry_out(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
-        """Do so with records that were checked."""
+    def _execute(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
+        """Execute a request whose records have been verified."""
         match request:
             case m.AppendRecords():
                 self._check_token(request.token, request.handle, Rights.APPEND)
@@ -141,7 +141,7 @@ class TailService:
                 self._check_token(request.token, request.handle, Rights.SEAL)
                 return self._publish(request.handle, request.length), None
             case _:
-                raise errors.ProtocolError(f"{type(request).__name__} is not about tails")
+                raise errors.ProtocolError(f"{type(request).__name__} is not a tail request")
 
     def _opened(self, handle: ChunkHandle) -> OpenTail:
         with self._lock:
@@ -150,51 +150,58 @@ class TailService:
             return tail
         if is_known:
             raise errors.TailClosed(
-                f"this server restarted since tail {id_text(handle)} was made; ask for the next one"
+                f"this server restarted since tail {id_text(handle)} was created; request a new tail"
             )
-        raise errors.TailClosed(f"there is no tail {id_text(handle)} here; ask a master for the present one")
+        raise errors.TailClosed(f"there is no tail {id_text(handle)} here; request the current tail from the master")
 
-    # --- making -----------------------------------------------------------------------------------------------
+    # --- creating ---------------------------------------------------------------------------------------------
 
     def _create(self, request: m.CreateTail) -> m.CreateTailReply:
         if len(request.chain) >= m.REPLICATION_MAX or len(set(request.chain)) != len(request.chain):
-            raise errors.InvalidArgument(f"a chain of {len(request.chain) + 1} servers is not possible")
+            raise errors.InvalidArgument(
+                f"invalid chain of {len(request.chain) + 1} servers: too long or has duplicates"
+            )
         if self._store.space().free < request.size_max:
-            raise errors.DiskFull("there is no room for another tail here; write elsewhere")
-        folder = self._folders.choose(request.size_max)  # asks the disks: not under the lock
+            raise errors.DiskFull("not enough free space for a new tail; retry on another server")
+        directory = self._directories.choose(request.size_max)  # does disk I/O, so not under the lock
         start = TailStart(request.base, request.size_max, request.record_size_max, request.appenders)
         with self._lock:
             if request.handle in self._paths:
-                raise errors.ChunkExists(f"tail {id_text(request.handle)} was made here before; use a new handle")
+                raise errors.ChunkExists(
+                    f"tail {id_text(request.handle)} already exists on this server; use a new handle"
+                )
             if len(self._open) >= TAILS_MAX:
                 raise errors.LimitExceeded(
-                    f"this server has {TAILS_MAX} open tails, the most it allows; write elsewhere"
+                    f"this server has reached the limit of {TAILS_MAX} open tails; retry on another server"
                 )
-            path = self._paths[request.handle] = folder / f"{id_text(request.handle)}{TAIL_SUFFIX}"
+            path = self._paths[request.handle] = directory / f"{id_text(request.handle)}{TAIL_SUFFIX}"
         try:
             file = TailFile.create(path, request.handle, start)
         except OSError as error:
             with self._lock:
                 del self._paths[request.handle]
-            raise self._folders.judge(path, error, f"making tail {path}") from None
+            raise self._directories.handle_error(path, error, f"creating tail {path}") from None
         forward = self._forward_to(request.chain[0]) if request.chain else None
         try:
-            below = self._create_below(request) if request.chain else ()
+            below = self._create_downstream(request) if request.chain else ()
         except errors.ChainBroken:
             self.drop(request.handle)
             raise
-        judge, check_room = partial(self._folders.judge, path), self._folders.disk_of(path).check_room
-        tail = OpenTail(file, start.ledger(), forward, judge, is_head=request.is_head, check_room=check_room)
+        handle_error, check_space = (
+            partial(self._directories.handle_error, path),
+            self._directories.disk_of(path).check_space,
+        )
+        tail = OpenTail(file, start.ledger(), forward, handle_error, is_head=request.is_head, check_space=check_space)
         with self._lock:
             self._open[request.handle] = tail
         log.info("tail_made", handle=request.handle, servers=len(below) + 1)
         return m.CreateTailReply((self._store.server_id, *below))
 
-    def _create_below(self, request: m.CreateTail) -> tuple[ServerId, ...]:
+    def _create_downstream(self, request: m.CreateTail) -> tuple[ServerId, ...]:
         address, *rest = request.chain
         message = msgspec.structs.replace(request, chain=tuple(rest), is_head=False)
         deadline = Deadline.after(CREATE_TIMEOUT_S)
-        with _blamed(address, "made no tail"):
+        with _attribute_failure(address, "failed to create the tail"):
             channel = self._peers.take(address, deadline)
             try:
                 reply = expect(channel.call(message, deadline), m.CreateTailReply)
@@ -205,10 +212,10 @@ class TailService:
         return reply.servers
 
     def _forward_to(self, address: str) -> Forward:
-        """Return how a round reaches the next server of a chain."""
+        """Return a function that sends a round to the next server in the chain."""
 
         def forward(message: m.ReplicateRecords, data: Buffer, deadline: Deadline) -> _Sent:
-            with _blamed(address):
+            with _attribute_failure(address):
                 channel = self._peers.take(address, deadline)
                 try:
                     channel.send(message, deadline, payload=data)
@@ -239,53 +246,54 @@ class TailService:
         with self._lock:
             tail, path = self._open.get(handle), self._paths.get(handle)
         if path is None:
-            length = self._made_of(handle).length
+            length = self._sealed_replica(handle).length
             return m.FenceTailReply(self._store.server_id, length, is_fresh=False, published_length=length)
         if tail is not None:
             seal, length = self._seal_of(path, handle), tail.fence()
         else:
-            with self._publishing:  # what is written anew must not have become a replica meanwhile
+            with self._publishing:  # the file must not become a replica while it is being rewritten
                 seal = self._seal_of(path, handle)
-                length = seal.length if seal is not None else self._load_found(path, handle).length
+                length = seal.length if seal is not None else self._load_recovered(path, handle).length
         replica = self._store.replica(handle)
         published = seal.length if seal is not None else replica.length if replica is not None else -1
         mark = path.with_suffix(COPY_SUFFIX)
-        is_copy = published < 0 and self._read_file(path, handle, lambda: is_there(mark))
+        is_copy = published < 0 and self._read_file(path, handle, lambda: path_exists(mark))
         log.info("tail_fenced", handle=handle, length=length, is_fresh=tail is not None, is_copy=is_copy)
         return m.FenceTailReply(self._store.server_id, length, tail is not None, published, is_copy)
 
-    def _made_of(self, handle: ChunkHandle) -> Replica:
-        """Return the replica of a tail that was sealed and dropped: masters ask for it whose state was put back."""
+    def _sealed_replica(self, handle: ChunkHandle) -> Replica:
+        """Return the replica of a tail that was sealed and dropped. Masters restored from a backup may ask for it."""
         replica = self._store.replica(handle)
         if replica is not None:
             return replica
-        if unseen := self._folders.unseen():
+        if inaccessible := self._directories.inaccessible():
             raise errors.DiskFailed(
-                f"there is no tail {id_text(handle)} on the disks of this server that work; it may be in "
-                f"{', '.join(map(str, unseen))}: mend or mount that, and start this server again"
+                f"tail {id_text(handle)} is not on the healthy disks of this server but may be in "
+                f"{', '.join(map(str, inaccessible))}; repair or mount that disk and restart this server"
             )
-        words = f"there is no tail {id_text(handle)} on this server"
-        raise errors.ChunkNotFound(words, server=id_text(self._store.server_id))  # so that none speaks for another
+        message = f"there is no tail {id_text(handle)} on this server"
+        # The ID shows which server lacks the tail.
+        raise errors.ChunkNotFound(message, server=id_text(self._store.server_id))
 
     def _load(self, path: Path, handle: ChunkHandle, *, is_checked: bool = False) -> TailLog:
         return self._read_file(path, handle, partial(TailLog, path, handle, is_checked=is_checked))
 
     def _read_file(self, path: Path, handle: ChunkHandle, call: Callable[[], T]) -> T:
-        """Return what `call` reads of a tail; raise `ChunkCorrupt`, or what its disk says to an error."""
-        with self._errors_judged(path, "reading"):
-            return self._folders.disk_of(path).read(handle, call)
+        """Run `call`, which reads a tail; raise `ChunkCorrupt`, or the disk's translation of an `OSError`."""
+        with self._translate_errors(path, "reading"):
+            return self._directories.disk_of(path).read(handle, call)
 
-    def _load_found(self, path: Path, handle: ChunkHandle) -> TailLog:
-        """Read a tail of an earlier process, and make it durable: masters will rely on what is told of it."""
+    def _load_recovered(self, path: Path, handle: ChunkHandle) -> TailLog:
+        """Load a tail from an earlier process and make it durable, because the masters rely on the reported length."""
         found = self._load(path, handle)
-        with self._errors_judged(path, "syncing"):
+        with self._translate_errors(path, "syncing"):
             found.make_durable()
         return found
 
     def _load_to_seal(self, path: Path, handle: ChunkHandle, length: int, *, is_fresh: bool) -> TailLog:
-        """Read a tail; few records that this process wrote itself are checked by the caller, all at once."""
+        """Load a tail for sealing. If this process wrote it and it has few records, the caller verifies the data."""
         if not is_fresh:
-            return self._load_found(path, handle)
+            return self._load_recovered(path, handle)
         log = self._load(path, handle, is_checked=True)
         return log if log.record_count(length) <= COMBINED_RECORDS_MAX else self._load(path, handle)
 
@@ -293,18 +301,18 @@ class TailService:
         return self._read_file(path, handle, lambda: read_seal(seal_path(path, handle), handle))
 
     @contextlib.contextmanager
-    def _errors_judged(self, path: Path, doing: str) -> Iterator[None]:
+    def _translate_errors(self, path: Path, operation: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            raise self._folders.judge(path, error, f"{doing} tail {path}") from None
+            raise self._directories.handle_error(path, error, f"{operation} tail {path}") from None
 
     def _publish(self, handle: ChunkHandle, length: int) -> m.PublishTailReply:
-        """Make a sealed replica of the first `length` bytes; again gives the same, another length is refused."""
+        """Publish the first `length` bytes as a sealed replica. Idempotent; a different length is rejected."""
         with self._lock:
             tail, path = self._open.get(handle), self._paths.get(handle)
         if path is None:
-            made = self._made_of(handle)
+            made = self._sealed_replica(handle)
             _check_published(made, handle, length)
             return m.PublishTailReply(self._store.server_id, length, made.crc, (), ())
         if tail is not None:
@@ -321,33 +329,33 @@ class TailService:
                 crc = replica.crc if replica is not None else combine_blocks(checksums, length)
                 if content.record_count(length) <= COMBINED_RECORDS_MAX and content.crc(length) != crc:
                     raise errors.ChunkCorrupt(
-                        f"tail {id_text(handle)} is damaged: its records do not have their checksums"
+                        f"tail {id_text(handle)} is corrupt: its records do not match their checksums"
                     )
                 ledger = content.ledger(length)
                 seal = Seal(length, crc, ledger.changed(), ledger.closed())
-            assert seal is not None, "it was there, or it was made"
+            assert seal is not None, "the seal was either read or created above"
             if replica is None:
                 if combine_blocks(checksums, length) != seal.crc:
                     raise errors.ChunkCorrupt(
-                        f"tail {id_text(handle)} is damaged: its bytes are not those that were sealed"
+                        f"tail {id_text(handle)} is corrupt: its data does not match the CRC in its seal"
                     )
                 self._make_replica(path, Footer(handle, length, seal.crc, checksums), seal, content)
         log.info("tail_published", handle=handle, length=length)
         return m.PublishTailReply(self._store.server_id, length, seal.crc, seal.appenders, seal.closed)
 
     def _checksums(self, path: Path, handle: ChunkHandle, length: int, content: TailLog | None) -> bytes:
-        """Return the checksum list of the first bytes of a tail, read from its file."""
+        """Read the first `length` bytes of a tail and return their block checksums."""
         if not length:
             return b""
         return self._read_file(path, handle, lambda: b"".join(map(block_checksums, _data_of(path, length, content))))
 
     def _make_replica(self, path: Path, footer: Footer, seal: Seal, content: TailLog | None) -> None:
-        """Let the file of a tail become the sealed replica, or copy it into one.
+        """Convert a tail file into a sealed replica in place, or copy its data into one.
 
-        The seal comes first: what is cut off the file is the journal.
+        The seal is written first, because the conversion truncates the journal.
         """
         if content is None or path.suffix == TAIL_SUFFIX:
-            with self._errors_judged(path, "sealing"):
+            with self._translate_errors(path, "sealing"):
                 write_seal(seal_path(path, footer.handle), footer.handle, seal)
             if not footer.length or self._store.adopt(path, footer):
                 return
@@ -355,12 +363,12 @@ class TailService:
             return
         try:
             self._copy(path, footer, content)
-        except errors.DiskFull:  # its own file is there: or nobody could delete a growing file to make room
+        except errors.DiskFull:  # convert in place, or a growing file could not be deleted to free space
             if path.suffix != TAIL_SUFFIX or not self._store.adopt(path, footer, is_full=True):
                 raise
 
     def _copy(self, path: Path, footer: Footer, content: TailLog | None) -> None:
-        """Write a replica of the first bytes of a tail."""
+        """Copy the first `footer.length` bytes of a tail into a new replica."""
         read = partial(_data_of, path, footer.length, content)
         data = memoryview(self._read_file(path, footer.handle, lambda: b"".join(read())))
         writer = self._store.create(footer.handle)
@@ -376,28 +384,28 @@ class TailService:
     # --- reports --------------------------------------------------------------------------------------------------
 
     def held(self) -> tuple[HeldTail, ...]:
-        """Return what is here, as much as fits into one report."""
+        """Return the tails on this server, up to the limit of one report."""
         with self._lock:
             handles = list(self._paths)[: m.TAIL_REPORT_MAX]
             lengths = {handle: tail.durable for handle, tail in self._open.items()}
         return tuple(HeldTail(handle, lengths.get(handle, -1)) for handle in handles)
 
     def drop(self, handle: ChunkHandle) -> None:
-        """Remove a tail at the leader's word."""
+        """Remove a tail on the leader's order."""
         with self._lock:
             path, tail = self._paths.pop(handle, None), self._open.pop(handle, None)
         if tail is not None:
             tail.fence()
         if path is not None:
-            with contextlib.suppress(OSError):  # the next start finds it again, and reports it again
-                path.with_suffix(COPY_SUFFIX).unlink(missing_ok=True)  # first: nothing looks for it without its tail
+            with contextlib.suppress(OSError):  # the next startup finds and reports it again
+                path.with_suffix(COPY_SUFFIX).unlink(missing_ok=True)  # first, or a crash would leak the marker
                 path.unlink(missing_ok=True)
                 seal_path(path, handle).unlink(missing_ok=True)
             log.info("tail_dropped", handle=handle)
 
 
 def _data_of(path: Path, length: int, content: TailLog | None) -> Iterable[bytes]:
-    """Return the first bytes of a tail; in format 1 they stand between the heads of the rounds."""
+    """Return the first `length` data bytes of a tail. In format 1 they are interleaved with the journal."""
     if content is not None and path.suffix != TAIL_SUFFIX:
         return (content.content(length),)
     return read_data(path, length)
@@ -415,9 +423,9 @@ def _groups_of(message: m.Message) -> tuple[RecordGroup, ...]:
 
 
 def receive_records(channel: Channel, groups: Sequence[RecordGroup], view: memoryview) -> None:
-    """Fill `view` with the payload; raise `ChunkCorrupt` when it is read to its end and is not these records.
+    """Receive the whole payload into `view`, then raise `ChunkCorrupt` if it does not match the records.
 
-    A large record is checked while the next one is on its way.
+    Each large record is verified while the next one is in transit.
     """
     size, deadline = len(view), Deadline.after(PAYLOAD_TIMEOUT_S)
     count = sum(len(group.lengths) for group in groups)
@@ -425,46 +433,46 @@ def receive_records(channel: Channel, groups: Sequence[RecordGroup], view: memor
         channel.receive_into(view, deadline)
         check_records(groups, view)
         return
-    position, is_sound = 0, True
+    position, is_valid = 0, True
     for group in groups:
         for index, length in enumerate(group.lengths):
             piece = view[position : position + max(0, length)]
             channel.receive_into(piece, deadline)
             position += len(piece)
-            is_sound = is_sound and index < len(group.crcs) and crc32c(piece) == group.crcs[index]
+            is_valid = is_valid and index < len(group.crcs) and crc32c(piece) == group.crcs[index]
     channel.receive_into(view[position:], deadline)
-    if not is_sound:
-        check_records(groups, view)  # says what is wrong
+    if not is_valid:
+        check_records(groups, view)  # raises a more specific error
         raise errors.ChunkCorrupt("a record does not match its checksum on arrival; send it again")
 
 
 class _Sent:
-    """A round that was sent to the next server (contract: dfs.chunk.tails.open_tail.Receipt)."""
+    """A round that was sent to the next server (implements dfs.chunk.tails.open_tail.Receipt)."""
 
     def __init__(self, peers: PeerConnections, channel: Channel, length: int, deadline: Deadline) -> None:
         self._peers, self._channel, self._length, self._deadline = peers, channel, length, deadline
-        self._is_over = False
+        self._is_finished = False
 
     def wait(self) -> None:
         address = self._channel.address
-        with _blamed(address):
+        with _attribute_failure(address):
             reply = expect(self._channel.receive(self._deadline).message, m.ReplicateRecordsReply)
             if reply.length != self._length:
                 raise errors.ProtocolError(
                     f"{address} holds {reply.length} bytes after a round that ends at {self._length}"
                 )
-        self._is_over = True
+        self._is_finished = True
         self._peers.give(self._channel)
 
     def abandon(self) -> None:
-        if not self._is_over:
-            self._is_over = True
+        if not self._is_finished:
+            self._is_finished = True
             self._channel.close()
 
 
 @contextlib.contextmanager
-def _blamed(address: str, failure: str = "failed in the chain") -> Iterator[None]:
-    """Name the server of the chain that failed."""
+def _attribute_failure(address: str, failure: str = "failed in the chain") -> Iterator[None]:
+    """Convert an error into `ChainBroken` with the address of the server that failed."""
     try:
         yield
     except errors.DfsError as error:
@@ -472,61 +480,63 @@ def _blamed(address: str, failure: str = "failed in the chain") -> Iterator[None
         raise errors.ChainBroken(f"chunk server {failed} {failure}: {error.message}", failed=failed) from None
 
 
-class TailFolders:
-    """The folders of disks by turns; a disk that failed takes no part, whatever is at its path. Safe in any thread."""
+class TailDirectories:
+    """The `tails/` directories of all disks, used round-robin. Failed disks are never used. Thread-safe."""
 
     def __init__(self, disks: Sequence[Disk]) -> None:
         self._disks = {disk.path / TAIL_FOLDER: disk for disk in disks}
-        self._folders = [folder for folder, disk in self._disks.items() if disk.is_in_place()]
-        self._turns = itertools.count(1)
+        self._directories = [directory for directory, disk in self._disks.items() if disk.is_usable()]
+        self._counter = itertools.count(1)
         self._unread: list[Path] = []
 
     def load(self) -> Iterator[Path]:
-        """Make what is missing, durably, and yield the files of tails; a folder that cannot be read is left out."""
-        for folder in list(self._folders):
+        """Create missing directories durably and yield the tail files. Unreadable directories are skipped."""
+        for directory in list(self._directories):
             try:
-                if not folder.exists():
-                    folder.mkdir(mode=0o700)
-                    sync_directory(folder.parent)
-                found = [path for path in folder.iterdir() if tail_handle(path) is not None]
+                if not directory.exists():
+                    directory.mkdir(mode=0o700)
+                    sync_directory(directory.parent)
+                found = [path for path in directory.iterdir() if tail_handle(path) is not None]
             except OSError as error:
-                log.error("tails_unreadable", folder=folder, reason=error.strerror or str(error))
-                self._folders.remove(folder)
-                self._unread.append(folder)
+                log.error("tails_unreadable", folder=directory, reason=error.strerror or str(error))
+                self._directories.remove(directory)
+                self._unread.append(directory)
                 continue
             yield from found
 
-    def unseen(self) -> list[Path]:
-        """Return the folders of disks that do not work, and those that could not be read: tails may be in them."""
-        return [*(folder for folder, disk in self._disks.items() if not disk.is_in_place()), *self._unread]
+    def inaccessible(self) -> list[Path]:
+        """Return the directories that are on failed disks or could not be read, and so may contain unknown tails."""
+        return [*(directory for directory, disk in self._disks.items() if not disk.is_usable()), *self._unread]
 
     def choose(self, size: int) -> Path:
-        """Return a folder whose disk works and has `size` bytes above its reserve; raise `DiskFailed` or `DiskFull`."""
+        """Return a directory on a healthy disk with `size` bytes available; raise `DiskFailed` or `DiskFull`."""
         is_any_in_use = False
-        turn = next(self._turns)
-        for number in range(len(self._folders)):
-            folder = self._folders[(turn + number) % len(self._folders)]
-            disk = self._disks[folder]
-            if disk.is_in_place():
+        first = next(self._counter)
+        for number in range(len(self._directories)):
+            directory = self._directories[(first + number) % len(self._directories)]
+            disk = self._disks[directory]
+            if disk.is_usable():
                 is_any_in_use = True
                 if disk.space().free >= size:
-                    return folder
+                    return directory
         if is_any_in_use:
-            raise errors.DiskFull(f"no disk of this server has {size} bytes for another tail; write elsewhere")
-        raise errors.DiskFailed("no disk of this server can keep tails; write elsewhere")
+            raise errors.DiskFull(
+                f"no disk of this server has {size} bytes free for a new tail; retry on another server"
+            )
+        raise errors.DiskFailed("no disk of this server can store tails; retry on another server")
 
     def disk_of(self, path: Path) -> Disk:
         return self._disks[path.parent]
 
-    def judge(self, path: Path, error: OSError, doing: str) -> errors.DfsError:
-        """Return what an error at a tail means, and let its disk draw the consequence."""
+    def handle_error(self, path: Path, error: OSError, operation: str) -> errors.DfsError:
+        """Translate an `OSError` on a tail file. A missing or already existing file does not fail the disk."""
         if isinstance(error, FileNotFoundError | FileExistsError):
-            return errors.DiskFailed(f"{doing} failed: {error.strerror or error}; write elsewhere")
-        return self.disk_of(path).judge(error, doing)
+            return errors.DiskFailed(f"{operation} failed: {error.strerror or error}; retry on another server")
+        return self.disk_of(path).handle_error(error, operation)
 
 
 def tail_handle(path: Path) -> ChunkHandle | None:
-    """Return whose file this is, None when it is not named like one of a tail."""
+    """Return the chunk handle in the name of a tail or seal file, or None for any other name."""
     if path.suffix not in ("", TAIL_SUFFIX, SEAL_SUFFIX):
         return None
     try:
@@ -536,11 +546,11 @@ def tail_handle(path: Path) -> ChunkHandle | None:
     return ChunkHandle(handle) if len(handle) == ID_SIZE else None
 
 
-REPORT_INTERVAL_S = 3.0  # nothing waits for it but the space of tails that were sealed
+REPORT_INTERVAL_S = 3.0  # only reclaiming the space of sealed tails depends on this interval
 
 
 class TailReports:
-    """`run` is the root of a thread, `report` one round of it."""
+    """Reports this server's tails to the leader. `run` is the thread's main loop; `report` sends one report."""
 
     def __init__(self, tails: TailService, server_id: ServerId, masters: Sequence[str], key: ClusterKey) -> None:
         self._tails = tails
@@ -551,13 +561,13 @@ class TailReports:
         while not stop.wait(REPORT_INTERVAL_S):
             try:
                 self.report()
-            except errors.DfsError as error:  # no leader at the moment, most often; the next round tells the same
+            except errors.DfsError as error:  # usually there is no leader; the next report repeats the content
                 log.debug("tails_not_reported", reason=error.message)
             except Exception:
                 log.exception("tail_report_failed")
 
     def report(self) -> None:
-        """Tell what is here, if anything is, and drop what the leader says."""
+        """Report the tails, if there are any, and drop those that the leader lists in its reply."""
         held = self._tails.held()
         if not held:
             return

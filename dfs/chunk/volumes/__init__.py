@@ -1,1 +1,1 @@
-"""Volumes: small replicas together in a few append-only files."""
+"""Volumes: append-only files that each pack many small replicas."""

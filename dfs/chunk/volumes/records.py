@@ -1,8 +1,8 @@
-"""The bytes of a volume: records of small replicas and of their deletions, the index of a full volume (format:
-docs/internals/chunk-format.md), and reading them at start, whatever power cuts or disks did to them.
+"""The on-disk format of volumes (docs/internals/chunk-format.md), and the recovery scan at startup.
 
-A record is a header and, for a replica, what a plain file would hold (dfs.chunk.layout). The CRC of a header is seeded
-with the volume's salt, and it says its own offset: bytes that users store cannot pass for a record.
+A volume is a sequence of replica records and tombstones; a full volume also has an index file. A record is a header
+followed, for a replica, by the content of a plain replica file (dfs.chunk.layout). The header contains its own offset
+and its CRC is seeded with the volume's salt, so user data cannot be mistaken for a record.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ from dfs.system.file_handle import write_at
 RECORD_MAGIC = b"DFSr"
 RECORD_VERSION = 1
 SALT_SIZE = 8
-_FIELDS = struct.Struct("<4sHHQ16sIIQIQI")  # the fields of `RecordHeader` after magic and version; reserved; the CRC
+_FIELDS = struct.Struct("<4sHHQ16sIIQIQI")  # magic, version, the fields of `RecordHeader`, CRC
 HEADER_SIZE = _FIELDS.size
-_PLACE = struct.Struct("<4s4xQ")  # magic and offset: with the CRC, what every version of a header has in its place
+_MAGIC_AND_OFFSET = struct.Struct(
+    "<4s4xQ"
+)  # magic and offset; like the CRC, at the same position in every header version
 _BODY_SIZE = HEADER_SIZE - 4  # the CRC of the header covers these bytes
 assert HEADER_SIZE == 64
 
@@ -40,16 +42,16 @@ _CRC = struct.Struct("<I")
 
 
 class RecordKind(enum.IntEnum):
-    """What a record says: here is a replica, or: that one is gone."""
+    """The type of a record: a replica, or a tombstone that deletes one."""
 
     REPLICA = 1
     TOMBSTONE = 2
 
 
 class RecordHeader(NamedTuple):
-    """What stands before a record at `offset` of its volume.
+    """The header of the record at `offset` in a volume.
 
-    Of a tombstone, `target_volume` and `target_offset` are the record that it ends; length and CRC are 0.
+    In a tombstone, `target_volume` and `target_offset` identify the deleted record, and `length` and `crc` are 0.
     """
 
     kind: RecordKind
@@ -57,24 +59,24 @@ class RecordHeader(NamedTuple):
     handle: ChunkHandle
     length: int = 0  # bytes of data
     crc: int = 0  # CRC32C of the data
-    moment_ms: int = 0  # when it was published or deleted, wall-clock time
+    moment_ms: int = 0  # wall-clock time of publication or deletion
     target_volume: int = 0
     target_offset: int = 0
 
     @property
     def size(self) -> int:
-        """Bytes of the whole record."""
+        """The size of the whole record in bytes."""
         return HEADER_SIZE + (file_size(self.length) if self.kind is RecordKind.REPLICA else 0)
 
     @property
     def start(self) -> int:
-        """Where the data begins in the volume."""
+        """The offset of the data in the volume."""
         return self.offset + HEADER_SIZE
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeName:
-    """A volume's number, which grows with each new one on a disk and is never used again, and its salt."""
+    """The number and salt of a volume. Numbers increase per disk and are never reused."""
 
     number: int
     salt: bytes
@@ -85,7 +87,7 @@ class VolumeName:
 
     @classmethod
     def parse(cls, text: str) -> VolumeName | None:
-        """Return the name, or None when this is none."""
+        """Parse a file name without its suffix; return None if it is not a volume name."""
         number, _, salt = text.partition("-")
         try:
             name = cls(int(number, 16), bytes.fromhex(salt))
@@ -102,65 +104,66 @@ def encode_header(header: RecordHeader, salt: bytes) -> bytes:
 
 
 def decode_header(data: Buffer, salt: bytes, offset: int) -> RecordHeader | None:
-    """Return the header of the record at `offset`, or None when the bytes are not one of this volume.
+    """Decode the header at `offset`; return None if the bytes are not a valid header of this volume.
 
-    The CRC is asked before the version: raise `VersionMismatch` for a header that is whole and says what is not known
-    here. It was acknowledged by a newer program, and to call it nothing would destroy it.
+    The CRC is checked before the version. An intact header of an unknown version or kind raises `VersionMismatch`: a
+    newer version of dfs acknowledged that record, and treating it as garbage would destroy it.
     """
     if len(data) != HEADER_SIZE:
         return None
-    body, place = memoryview(data)[:_BODY_SIZE], _PLACE.unpack_from(data)
-    if place != (RECORD_MAGIC, offset) or crc32c(body, crc32c(salt)) != _CRC.unpack_from(data, _BODY_SIZE)[0]:
+    body, location = memoryview(data)[:_BODY_SIZE], _MAGIC_AND_OFFSET.unpack_from(data)
+    if location != (RECORD_MAGIC, offset) or crc32c(body, crc32c(salt)) != _CRC.unpack_from(data, _BODY_SIZE)[0]:
         return None
-    return _understood(data)
+    return _parse_header(data)
 
 
-def _understood(data: Buffer) -> RecordHeader:
+def _parse_header(data: Buffer) -> RecordHeader:
     _, version, kind, offset, handle, length, crc, moment_ms, volume, target, _ = _FIELDS.unpack(data)
     is_known = version == RECORD_VERSION and kind in (RecordKind.REPLICA, RecordKind.TOMBSTONE)
     if not is_known or (kind == RecordKind.REPLICA) != (0 < length <= CHUNK_SIZE_MAX):
         raise VersionMismatch(
-            f"the record at byte {offset} has version {version} and kind {kind}, which this program does not know"
+            f"the record at byte {offset} has version {version} and kind {kind}, which this server does not support"
         )
     return RecordHeader(RecordKind(kind), offset, ChunkHandle(handle), length, crc, moment_ms, volume, target)
 
 
 def encode_index(headers: list[bytes], end: int) -> bytes:
-    """Return the index of a full volume of `end` bytes from the headers of its records, in order."""
+    """Encode the index of a full volume of `end` bytes from its record headers, in order."""
     body = _INDEX_HEAD.pack(INDEX_MAGIC, RECORD_VERSION, 0, len(headers), end) + b"".join(headers)
     return body + _CRC.pack(crc32c(body))
 
 
 def decode_index(data: bytes) -> tuple[Iterator[RecordHeader], int]:
-    """Return the headers of all records and the size of the volume; raise `ChunkCorrupt` when a bit is wrong.
+    """Return the record headers and the volume size from an index; raise `ChunkCorrupt` if it is corrupt.
 
-    The headers raise `VersionMismatch` where they are not known here.
+    The iterator raises `VersionMismatch` at a header of an unknown version or kind.
     """
     body = memoryview(data)[: -_CRC.size]
     if len(body) < _INDEX_HEAD.size or crc32c(body) != _CRC.unpack_from(data, len(body))[0]:
-        raise ChunkCorrupt("the index of a volume is damaged")
+        raise ChunkCorrupt("the volume index is corrupt")
     magic, version, _, count, end = _INDEX_HEAD.unpack_from(body)
     if (magic, version) != (INDEX_MAGIC, RECORD_VERSION) or len(body) != _INDEX_HEAD.size + count * HEADER_SIZE:
-        raise ChunkCorrupt("the index of a volume is of another format")
+        raise ChunkCorrupt("the volume index has an unsupported format")
     return _headers(body[_INDEX_HEAD.size :]), end
 
 
 def _headers(body: memoryview) -> Iterator[RecordHeader]:
     for start in range(0, len(body), HEADER_SIZE):
-        yield _understood(body[start : start + HEADER_SIZE])
+        yield _parse_header(body[start : start + HEADER_SIZE])
 
 
-SEARCH_WINDOW = 1024 * 1024  # bytes read at a time when the next sound record is searched
-BAD_PAGES_MAX = 8  # that cannot be read, in one go: with more it is the disk
+SEARCH_WINDOW = 1024 * 1024  # bytes per read when searching for the next valid header
+BAD_PAGES_MAX = 8  # unreadable pages tolerated in one scan; more indicate a failing disk
 
 log = get_logger(__name__)
 
 
 @dataclass(slots=True)
 class ScannedVolume:
-    """`headers` of all sound records in order; `damaged`: header and reason; `end`: where the last sound one ends.
+    """The result of reading a volume.
 
-    `bad_pages`: where there are pages that cannot be read; `end` is behind them.
+    `headers` lists the valid records in order, and `damaged` the corrupt ones with a reason. `bad_pages` holds the
+    offsets of unreadable pages. `end` is the end of the last valid record, or the file size if bad pages follow it.
     """
 
     headers: list[RecordHeader] = field(default_factory=list)
@@ -170,18 +173,21 @@ class ScannedVolume:
     bad_pages: list[int] = field(default_factory=list)
 
 
-def read_volume(path: Path, index_path: Path, name: VolumeName, *, is_patient: bool = False) -> ScannedVolume:
-    """Return what a volume holds; raise `OSError`, or `VersionMismatch` when a newer program has written to it.
+def read_volume(path: Path, index_path: Path, name: VolumeName, *, skip_bad_pages: bool = False) -> ScannedVolume:
+    """Read a volume's index, or scan the volume if it has no valid index.
 
-    `is_patient`: when BAD_PAGES_MAX pages or fewer cannot be read, go on without them.
+    With `skip_bad_pages`, skip up to BAD_PAGES_MAX unreadable pages. Raise `OSError`, or `VersionMismatch` if a newer
+    version of dfs has written to the volume.
     """
     with opened_fd(path, os.O_RDONLY | os.O_NOFOLLOW) as fd:
         size = os.fstat(fd).st_size
         try:
-            scan = _scan_around if is_patient else scan_volume
+            scan = _scan_skipping_bad_pages if skip_bad_pages else scan_volume
             return _read_index(index_path, size) or scan(fd, size, name)
         except VersionMismatch as error:
-            raise VersionMismatch(f"{path}: {error.message}; upgrade this chunk server, nothing was cut off") from None
+            raise VersionMismatch(
+                f"{path}: {error.message}; upgrade this chunk server (nothing was truncated)"
+            ) from None
 
 
 def _read_index(path: Path, size: int) -> ScannedVolume | None:
@@ -195,13 +201,13 @@ def _read_index(path: Path, size: int) -> ScannedVolume | None:
     except (ChunkCorrupt, OSError) as error:
         if isinstance(error, OSError) and error.errno != errno.EIO:
             raise
-        log.error("volume_index_damaged", index=path, reason=error, action="the volume itself is read instead")
+        log.error("volume_index_damaged", index=path, reason=error, action="scanning the volume instead")
     return None
 
 
-def _scan_around(fd: int, size: int, name: VolumeName) -> ScannedVolume:
-    """Scan a copy that has zeros for the pages that cannot be read."""
-    data, bad_pages = read_around(fd, 0, size)
+def _scan_skipping_bad_pages(fd: int, size: int, name: VolumeName) -> ScannedVolume:
+    """Scan an in-memory copy of a volume in which unreadable pages are replaced with zeros."""
+    data, bad_pages = read_skipping_bad_pages(fd, 0, size)
     copy = os.memfd_create("volume")
     try:
         write_at(copy, data, 0)
@@ -210,10 +216,10 @@ def _scan_around(fd: int, size: int, name: VolumeName) -> ScannedVolume:
         os.close(copy)
 
 
-def read_around(fd: int, start: int, size: int) -> tuple[bytes, list[int]]:
-    """Return bytes of a file with zeros for the pages that cannot be read, and where those are.
+def read_skipping_bad_pages(fd: int, start: int, size: int) -> tuple[bytes, list[int]]:
+    """Read a range with zeros in place of unreadable pages, and return the data and the offsets of those pages.
 
-    Raise `OSError` when there are more than BAD_PAGES_MAX: each may take a drive many seconds.
+    Raise `OSError` after BAD_PAGES_MAX bad pages, because each one can stall the drive for many seconds.
     """
     data, bad_pages, position, step = bytearray(), list[int](), start, SEARCH_WINDOW
     while position < start + size:
@@ -235,13 +241,14 @@ def read_around(fd: int, start: int, size: int) -> tuple[bytes, list[int]]:
 def scan_volume(fd: int, size: int, name: VolumeName, bad_pages: Sequence[int] = ()) -> ScannedVolume:
     """Read a volume record by record and verify every block.
 
-    Damage with a sound record behind it is set apart; without one it is a torn end, which was never acknowledged. But
-    that leaves no `bad_pages`.
+    A corrupt record that is followed by a valid one is listed in `damaged`. Corruption at the end is a torn write that
+    was never acknowledged, and is excluded from `end`, unless that region has `bad_pages`, which torn writes do not
+    cause.
     """
     found = ScannedVolume(bad_pages=list(bad_pages))
-    torn: list[tuple[RecordHeader, str]] = []  # damaged records with nothing sound behind them so far
+    torn: list[tuple[RecordHeader, str]] = []  # corrupt records not yet followed by a valid one
     for header in _records_found(fd, size, name):
-        reason = damage_of(os.pread(fd, header.size - HEADER_SIZE, header.start), header)
+        reason = record_corruption(os.pread(fd, header.size - HEADER_SIZE, header.start), header)
         if reason:
             torn.append((header, reason))
             continue
@@ -252,7 +259,7 @@ def scan_volume(fd: int, size: int, name: VolumeName, bad_pages: Sequence[int] =
     if bad_pages and bad_pages[-1] + PAGE_SIZE > found.end:
         found.damaged += torn
         found.end = size
-    elif torn or not _is_zero(fd, found.end, size):  # earlier releases wrote zeros ahead of records
+    elif torn or not _is_zero(fd, found.end, size):  # older versions zero-filled ahead of the records
         lost = ",".join(header.handle.hex() for header, _ in torn)
         log.warning("volume_end_torn", volume=name.text, end=found.end, size=size, records=lost)
     return found
@@ -281,32 +288,32 @@ def _is_zero(fd: int, start: int, end: int) -> bool:
 
 
 def _next_header(fd: int, position: int, size: int, name: VolumeName) -> int | None:
-    """Return where the next sound header at or behind `position` is."""
+    """Return the offset of the first valid header at or after `position`, or None."""
     while position + HEADER_SIZE <= size:
         window = os.pread(fd, SEARCH_WINDOW, position)
         start = window.find(RECORD_MAGIC)
         while start >= 0:
-            place = position + start
-            if decode_header(os.pread(fd, HEADER_SIZE, place), name.salt, place) is not None:
-                return place
+            location = position + start
+            if decode_header(os.pread(fd, HEADER_SIZE, location), name.salt, location) is not None:
+                return location
             start = window.find(RECORD_MAGIC, start + 1)
         position += max(1, len(window) - len(RECORD_MAGIC) + 1)
     return None
 
 
-def damage_of(body: bytes, header: RecordHeader) -> str:
-    """Return what is wrong with the bytes that follow a header, `""` when nothing is; raise `VersionMismatch`."""
+def record_corruption(body: bytes, header: RecordHeader) -> str:
+    """Verify a record body and return a description of any corruption, or `""`. May raise `VersionMismatch`."""
     if header.kind is RecordKind.TOMBSTONE:
         return ""
     if len(body) != header.size - HEADER_SIZE:
-        return f"its volume ends {header.size - HEADER_SIZE - len(body)} bytes too early"
+        return f"the volume is truncated: {header.size - HEADER_SIZE - len(body)} bytes of the record are missing"
     view = memoryview(body)
     try:
         footer = decode_footer(view[header.length :], header.length, header.handle)
     except ChunkCorrupt as error:
         return error.message
     if footer.crc != header.crc or combine_blocks(footer.checksums, footer.length) != footer.crc:
-        return "its checksums do not add up to the chunk's"
+        return "the block checksums do not combine to the chunk CRC"
     if (bad := first_bad_block(view[: header.length], footer.checksums)) is not None:
-        return f"its block number {bad} does not match its checksum"
+        return f"block {bad} does not match its checksum"
     return ""

@@ -1,7 +1,7 @@
-"""The small replicas of one disk, together in a few append-only files. Why and how: docs/internals/small-files.md.
+"""The volumes of one disk: append-only files that pack small replicas (docs/internals/small-files.md).
 
-A record counts from the moment at which its group commit is on the disk; places change then, under the lock, which is
-never held over input or output. Whoever writes or removes files has the commit's turn.
+A record becomes live once its group commit is durable. The in-memory locations are then updated under the lock, which
+is never held during I/O. Files are written or removed only by the group commit's leader, or while commits are paused.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.checksum import BLOCK_SIZE, Buffer, KnownEdges
-from dfs.chunk.descriptors import DescriptorCache, OpenFile, is_there, opened_fd
+from dfs.chunk.descriptors import DescriptorCache, OpenFile, opened_fd, path_exists
 from dfs.chunk.disk import Ballast, Disk
 from dfs.chunk.group_commit import GroupCommit
 from dfs.chunk.identity import sync_directory
@@ -34,32 +34,32 @@ from dfs.chunk.volumes.records import (
     decode_index,
     encode_header,
     encode_index,
-    read_around,
+    read_skipping_bad_pages,
     read_volume,
 )
-from dfs.chunk.writeback import write_anew
+from dfs.chunk.writeback import rewrite_pages
 from dfs.errors import ChunkNotFound, DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.system.file_handle import write_at
 
-VOLUME_CHUNK_MAX = 256 * 1024  # bytes of a chunk that goes into a volume; above it a file of its own costs little more
-VOLUME_SIZE = 64 * 1024 * 1024  # bytes after which one is full; a start reads at most one per disk record by record
+VOLUME_CHUNK_MAX = 256 * 1024  # largest chunk stored in a volume; above this, a separate file costs little more
+VOLUME_SIZE = 64 * 1024 * 1024  # size at which a volume is full; startup normally scans only one volume per disk
 BATCH_SIZE_MAX = 8 * 1024 * 1024  # bytes in one group commit
-GARBAGE_SHARE = 0.5  # of a full volume, from which on it is compacted
-OPEN_VOLUMES_MAX = 64  # of one disk: 4 GiB of small chunks that are read without opening a file
-WHOLE_SIZE_MAX = 16 * 1024  # bytes of a replica whose data are read with its footer, in one call of the system
+GARBAGE_SHARE = 0.5  # garbage fraction at which a full volume is compacted
+OPEN_VOLUMES_MAX = 64  # per disk: 4 GiB of small chunks can be read without opening a file
+WHOLE_SIZE_MAX = 16 * 1024  # replicas up to this size are read together with their footer, in one system call
 DELETIONS_MAX = 10_000  # in one group commit
-BUFFERS_MAX = 1000  # in one call of the system, which takes 1024
+BUFFERS_MAX = 1000  # buffers per pwritev call; IOV_MAX is 1024
 
-_VOLUME, _INDEX, _DRAFT = ".vol", ".idx", ".tmp"
+_VOLUME, _INDEX, _TEMPORARY = ".vol", ".idx", ".tmp"
 
 log = get_logger(__name__)
 
 
 @dataclass(slots=True, eq=False)
 class Volume:
-    """One volume. `end`: its durable bytes; `live`: those of records that count or are needed."""
+    """One volume. `end` is its durable size; `live` is the size of its live replicas and required tombstones."""
 
     name: VolumeName
     path: Path
@@ -67,10 +67,10 @@ class Volume:
     live: int = 0
     replica_count: int = 0
     is_full: bool = False
-    has_outdated: bool = False  # an outdated copy without a tombstone: must go before any other
-    has_bad_place: bool = False  # some of it cannot be read: the drive can use another place once it has gone
-    tombstones: Counter[int] = field(default_factory=Counter)  # how many are here, by the number of their volume
-    headers: list[bytes] = field(default_factory=list)  # until its index has them
+    has_outdated: bool = False  # contains a superseded record without a tombstone, so must be compacted first
+    has_bad_sector: bool = False  # has unreadable sectors, which the drive can remap once the volume is removed
+    tombstones: Counter[int] = field(default_factory=Counter)  # tombstone count by target volume number
+    headers: list[bytes] = field(default_factory=list)  # encoded headers, kept until the index is written
 
     @property
     def index_path(self) -> Path:
@@ -78,12 +78,12 @@ class Volume:
 
     @property
     def is_worth_compacting(self) -> bool:
-        is_bad = self.has_outdated or self.has_bad_place
+        is_bad = self.has_outdated or self.has_bad_sector
         return self.is_full and (is_bad or self.end - self.live >= GARBAGE_SHARE * self.end)
 
 
-class Place(NamedTuple):
-    """Where a small replica is."""
+class RecordLocation(NamedTuple):
+    """The location of a small replica."""
 
     volume: Volume
     offset: int
@@ -91,7 +91,7 @@ class Place(NamedTuple):
 
 
 class OpenRecord:
-    """A small replica that is being read (contract: dfs.chunk.replicas.ReplicaReader)."""
+    """An open replica that is stored in a volume (implements dfs.chunk.replicas.ReplicaReader)."""
 
     __slots__ = ("_file", "_files", "data", "edges", "fd", "footer", "is_shared", "start")
 
@@ -112,7 +112,7 @@ class OpenRecord:
 
 @dataclass(frozen=True, slots=True)
 class _Write:
-    """What somebody wants in the log: a replica with its body, or (`body` empty) the deletion of one."""
+    """A pending append: a replica with its body, or a tombstone if `body` is empty."""
 
     handle: ChunkHandle
     moment_ms: int
@@ -122,47 +122,47 @@ class _Write:
 
 
 class VolumeSet:
-    """All volumes of one disk. Thread-safe; the store sees to it that one handle is not put and deleted at once."""
+    """The volumes of one disk. Thread-safe, but the store must not append and delete one handle concurrently."""
 
     def __init__(self, disk: Disk, *, fsync: bool, volume_size: int = VOLUME_SIZE) -> None:
         self.disk = disk
-        self.folder = disk.path / "volumes"
+        self.directory = disk.path / "volumes"
         self._fsync = fsync
         self._volume_size = volume_size
         self._lock = threading.Lock()
-        self._places: dict[ChunkHandle, Place] = {}
+        self._locations: dict[ChunkHandle, RecordLocation] = {}
         self._volumes: dict[int, Volume] = {}
-        self._present: tuple[Volume, int] | None = None  # the volume that is written to, and its descriptor
+        self._active: tuple[Volume, int] | None = None  # the active volume and its descriptor
         self._is_closed = False
-        self._last_number = 0  # of any volume that was begun: none is used twice
+        self._last_number = 0  # highest volume number allocated; numbers are never reused
         self._files: DescriptorCache[OpenFile] = DescriptorCache(OPEN_VOLUMES_MAX)
         self._ballast = Ballast(disk)
-        self._turns: GroupCommit[_Write] = GroupCommit(self._commit, batch_size_max=BATCH_SIZE_MAX)
-        disk.place_of = self._place_of
+        self._group_commit: GroupCommit[_Write] = GroupCommit(self._commit, batch_size_max=BATCH_SIZE_MAX)
+        disk.location_key = self._location_key
 
     # --- start --------------------------------------------------------------------------------------------
 
     def load(self) -> list[Replica]:
-        """Read all volumes; return the replicas that count. A disk that cannot be read is failed."""
+        """Load all volumes and return the live replicas. A read error marks the disk failed."""
         try:
             replicas = self._load()
-            return [] if self.disk.has_failed else replicas  # it may have failed while damaged ones were set aside
+            return [] if self.disk.has_failed else replicas  # quarantining a corrupt record can fail the disk
         except OSError as error:
-            self.disk.fail(f"reading the volumes in {self.folder} failed: {error.strerror or error}")
+            self.disk.fail(f"reading the volumes in {self.directory} failed: {error.strerror or error}")
             return []
 
     def _load(self) -> list[Replica]:
-        if not is_there(self.folder):
-            self.folder.mkdir(mode=0o700)
-            sync_directory(self.folder.parent)
+        if not path_exists(self.directory):
+            self.directory.mkdir(mode=0o700)
+            sync_directory(self.directory.parent)
         scans: list[tuple[Volume, ScannedVolume]] = []
-        found = self._tidy()
+        found = self._clean_directory()
         if self._fsync:
-            sync_directory(self.folder)  # the process may have died before that; what is reported must be durable
+            sync_directory(self.directory)  # reported replicas must be durable, even after a crash before this fsync
         for name, path in found:
             volume = Volume(name, path)
             scan = self._read(volume)
-            volume.end, volume.is_full, volume.has_bad_place = scan.end, scan.has_index, bool(scan.bad_pages)
+            volume.end, volume.is_full, volume.has_bad_sector = scan.end, scan.has_index, bool(scan.bad_pages)
             self._volumes[name.number] = volume
             self._last_number = name.number
             scans.append((volume, scan))
@@ -174,47 +174,47 @@ class VolumeSet:
         return replicas
 
     def _read(self, volume: Volume) -> ScannedVolume:
-        """Return what a volume holds, also when there are places that cannot be read; raise as `read_volume`."""
+        """Read a volume, skipping bad pages if the disk is still writable; raise like `read_volume`."""
         read = partial(read_volume, volume.path, volume.index_path, volume.name)
         try:
             return read()
         except OSError as error:
             if error.errno != errno.EIO or not self.disk.can_write():
                 raise
-        return read(is_patient=True)
+        return read(skip_bad_pages=True)
 
-    def _tidy(self) -> list[tuple[VolumeName, Path]]:
-        """Return the volumes by number; remove what a crash left of unfinished and outlived indexes."""
-        names = sorted(entry.name for entry in os.scandir(self.folder))
+    def _clean_directory(self) -> list[tuple[VolumeName, Path]]:
+        """Remove incomplete and orphaned index files, and return the volumes in order of number."""
+        names = sorted(entry.name for entry in os.scandir(self.directory))
         found: list[tuple[VolumeName, Path]] = []
         for text in names:
-            path = self.folder / text
+            path = self.directory / text
             name = VolumeName.parse(path.stem) if path.suffix == _VOLUME else None
             if name is not None:
                 found.append((name, path))
-            elif path.suffix == _DRAFT or (path.suffix == _INDEX and f"{path.stem}{_VOLUME}" not in names):
+            elif path.suffix == _TEMPORARY or (path.suffix == _INDEX and f"{path.stem}{_VOLUME}" not in names):
                 path.unlink()
             elif path.suffix != _INDEX:
-                log.warning("volume_ignored", path=path, reason="it is not named like a volume")
+                log.warning("volume_ignored", path=path, reason="not a valid volume file name")
         return sorted(found, key=lambda item: item[0].number)
 
     def _resume(self, volume: Volume, scan: ScannedVolume) -> None:
-        """Go on writing where the last volume's sound part ends."""
+        """Reopen the last volume for appending, truncated after its last valid record."""
         if volume.is_full or volume.end >= self._volume_size:
             return
         fd = os.open(volume.path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
-        self._present = volume, fd
+        self._active = volume, fd
         if os.fstat(fd).st_size > volume.end:
             os.ftruncate(fd, volume.end)
-        self._sync_found(fd, volume.end, scan)
-        if is_there(volume.index_path):  # of a volume that was cut off: it would hide what is appended from here on
+        self._sync_recovered(fd, volume.end, scan)
+        if path_exists(volume.index_path):  # the stale index of a truncated volume would hide new records
             volume.index_path.unlink()
             if self._fsync:
-                sync_directory(self.folder)
+                sync_directory(self.directory)
         volume.headers = [encode_header(header, volume.name.salt) for header in scan.headers]
 
     def _resolve(self, scans: Sequence[tuple[Volume, ScannedVolume]]) -> list[Replica]:
-        """Find the copy of each handle that counts: the last in log order, unless a tombstone names it."""
+        """Find the live record of each handle: the last one in log order, unless a tombstone deletes it."""
         latest: dict[ChunkHandle, tuple[Volume, RecordHeader]] = {}
         outdated: list[tuple[Volume, int]] = []
         ended: set[tuple[int, int]] = set()
@@ -232,7 +232,7 @@ class VolumeSet:
         replicas = []
         for handle, (volume, header) in latest.items():
             if (volume.name.number, header.offset) not in ended:
-                self._places[handle] = Place(volume, header.offset, header.length)
+                self._locations[handle] = RecordLocation(volume, header.offset, header.length)
                 volume.live += header.size
                 volume.replica_count += 1
                 replicas.append(Replica(handle, header.length, header.crc, header.moment_ms))
@@ -243,56 +243,56 @@ class VolumeSet:
         return replicas
 
     def _finish_scanned(self, volume: Volume, scan: ScannedVolume) -> None:
-        """Set damaged records aside; give a volume that is not written any more its index, which leaves them out."""
+        """Quarantine the corrupt records, and give an inactive volume an index that omits them."""
         for header, reason in scan.damaged:
-            self._copy_aside(volume, header, reason)
-        is_present = self._present is not None and self._present[0] is volume
-        if is_present and (volume.has_outdated or scan.damaged or scan.bad_pages):
+            self._copy_to_quarantine(volume, header, reason)
+        is_active = self._active is not None and self._active[0] is volume
+        if is_active and (volume.has_outdated or scan.damaged or scan.bad_pages):
             self._retire()
-        elif not is_present and not scan.has_index:
+        elif not is_active and not scan.has_index:
             with opened_fd(volume.path, os.O_RDWR | os.O_NOFOLLOW) as fd:
-                self._sync_found(fd, volume.end, scan)
+                self._sync_recovered(fd, volume.end, scan)
             volume.headers = [encode_header(header, volume.name.salt) for header in scan.headers]
             self._finish(volume)
 
-    def _sync_found(self, fd: int, end: int, scan: ScannedVolume) -> None:
-        """Make the last batch durable, which an earlier process may not have synced; those before it were."""
+    def _sync_recovered(self, fd: int, end: int, scan: ScannedVolume) -> None:
+        """Rewrite and fsync the last batch, the only one that an earlier process may have left unsynced."""
         if self._fsync:
-            write_anew(fd, max(0, end - 2 * BATCH_SIZE_MAX), end, scan.bad_pages)
+            rewrite_pages(fd, max(0, end - 2 * BATCH_SIZE_MAX), end, scan.bad_pages)
             os.fdatasync(fd)
 
     # --- reading ------------------------------------------------------------------------------------------
 
     def holds(self, handle: ChunkHandle) -> bool:
-        return handle in self._places
+        return handle in self._locations
 
-    def _place_of(self, handle: ChunkHandle) -> Hashable:
-        """Return what small replicas have in common that one bad place may hit."""
-        place = self._places.get(handle)
-        return handle if place is None else (place.volume.name.number, place.offset // BLOCK_SIZE)
+    def _location_key(self, handle: ChunkHandle) -> Hashable:
+        """Return a key shared by the small replicas that a single bad sector can affect."""
+        location = self._locations.get(handle)
+        return handle if location is None else (location.volume.name.number, location.offset // BLOCK_SIZE)
 
     def open(self, handle: ChunkHandle) -> OpenRecord:
-        """Open a replica; raise `ChunkNotFound`, `ChunkCorrupt` or `VersionMismatch` (for its footer), or `OSError`."""
+        """Open a replica; raise `ChunkNotFound`, `ChunkCorrupt`, `VersionMismatch` (for its footer) or `OSError`."""
         while True:
-            place = self._places.get(handle)
-            if place is None:
+            location = self._locations.get(handle)
+            if location is None:
                 raise ChunkNotFound(f"the volumes of {self.disk.path} hold no replica of chunk {id_text(handle)}")
             try:
-                file = self._opened(place.volume)
+                file = self._opened(location.volume)
             except FileNotFoundError:
-                if self._places.get(handle) is place:
+                if self._locations.get(handle) is location:
                     raise
-                continue  # its volume was compacted at this moment: look again
-            start, size, whole = place.offset + HEADER_SIZE, file_size(place.length), b""
+                continue  # the volume was compacted concurrently; look up the new location
+            start, size, whole = location.offset + HEADER_SIZE, file_size(location.length), b""
             try:
-                if place.length <= WHOLE_SIZE_MAX:
-                    with contextlib.suppress(OSError):  # the footer is read, and judged, by itself then
+                if location.length <= WHOLE_SIZE_MAX:
+                    with contextlib.suppress(OSError):  # on an error, fall back to reading only the footer
                         whole = os.pread(file.fd, size, start)
                 if len(whole) == size:
-                    data, end = whole[: place.length], whole[place.length :]
+                    data, end = whole[: location.length], whole[location.length :]
                 else:
-                    data, end = None, os.pread(file.fd, size - place.length, start + place.length)
-                return OpenRecord(self._files, file, start, decode_footer(end, place.length, handle), data)
+                    data, end = None, os.pread(file.fd, size - location.length, start + location.length)
+                return OpenRecord(self._files, file, start, decode_footer(end, location.length, handle), data)
             except BaseException:
                 self._files.release(file)
                 raise
@@ -305,45 +305,47 @@ class VolumeSet:
         return self._files.put(number, file, partial(self._volumes.__contains__, number))
 
     def reopen(self, handle: ChunkHandle) -> None:
-        """Let the next reader of a replica open its volume anew."""
-        place = self._places.get(handle)
-        if place is not None:
-            self._files.evict(place.volume.name.number)
+        """Evict the cached descriptor of a replica's volume, so that the next read reopens the file."""
+        location = self._locations.get(handle)
+        if location is not None:
+            self._files.evict(location.volume.name.number)
 
     # --- writing ------------------------------------------------------------------------------------------
 
     def append(self, records: Sequence[tuple[Replica, Buffer, bytes]]) -> None:
-        """Make replicas durable, all with one sync or none; they can be opened when this returns.
+        """Append replicas with a single fsync. On success all can be opened; on failure none can.
 
-        `records`: replica, data, footer. Raise `DiskFull`, `DiskFailed`, `Overloaded`.
+        Each record is (replica, data, footer). Raise `DiskFull`, `DiskFailed` or `Overloaded`.
         """
         writes = tuple(
             _Write(replica.handle, replica.published_ms, replica.length, replica.crc, (data, footer))
             for replica, data, footer in records
         )
-        self._turns.submit(writes, sum(HEADER_SIZE + len(data) + len(footer) for _, data, footer in records))
+        self._group_commit.submit(writes, sum(HEADER_SIZE + len(data) + len(footer) for _, data, footer in records))
 
     def delete(self, handle: ChunkHandle, now_ms: int) -> None:
-        """Make the end of a replica durable; its bytes are garbage from then on. Raise as `append`."""
-        self._turns.submit((_Write(handle, now_ms),), HEADER_SIZE)
+        """Durably append a tombstone for a replica, which turns its record into garbage. Raise like `append`."""
+        self._group_commit.submit((_Write(handle, now_ms),), HEADER_SIZE)
 
     def delete_all(self, handles: Sequence[ChunkHandle], now_ms: int) -> None:
-        """Likewise for many, with a sync for each DELETIONS_MAX of them."""
+        """Delete many replicas, with one fsync per DELETIONS_MAX tombstones."""
         for start in range(0, len(handles), DELETIONS_MAX):
             writes = tuple(_Write(handle, now_ms) for handle in handles[start : start + DELETIONS_MAX])
-            self._turns.submit(writes, HEADER_SIZE * len(writes))
+            self._group_commit.submit(writes, HEADER_SIZE * len(writes))
 
     def _check_usable(self) -> None:
-        if self._is_closed:  # a writer that outlived its daemon: the directory may be another's already
+        if self._is_closed:  # a writer outlived the shutdown; another daemon may own the directory by now
             raise DiskFailed(f"the volumes of {self.disk.path} are closed; this chunk server is stopping")
-        self.disk.check_room(0)
+        self.disk.check_space(0)
 
     def _commit(self, batch: list[_Write]) -> None:
-        """Append a batch and sync once; then, and not before, it counts."""
-        self._find_room(partial(self._append_all, batch), are_deletions=not any(write.body for write in batch))
+        """Append a batch with one fsync. Its records become live only after the fsync."""
+        self._append_with_ballast(
+            partial(self._append_all, batch), are_deletions=not any(write.body for write in batch)
+        )
 
-    def _find_room(self, append: Callable[[], None], *, are_deletions: bool) -> None:
-        """Append; on a full disk there is room for deletions, too."""
+    def _append_with_ballast(self, append: Callable[[], None], *, are_deletions: bool) -> None:
+        """Call `append`. If a batch of deletions fails on a full disk, release ballast and retry."""
         while True:
             try:
                 append()
@@ -355,25 +357,25 @@ class VolumeSet:
 
     def _append_all(self, batch: list[_Write]) -> None:
         self._check_usable()
-        with self._errors_judged("appending to a volume"):
+        with self._translate_errors("appending to a volume"):
             records = [(header, write.body) for write in batch if (header := self._header(write)) is not None]
             self._append_records(*self._writable(), records)
 
     def _header(self, write: _Write) -> RecordHeader | None:
-        """Return the header of a write, its offset still open; None when there is nothing to delete any more."""
+        """Return the header for a write, with offset 0 as a placeholder, or None if the replica is already deleted."""
         handle = write.handle
         if write.body:
             return RecordHeader(RecordKind.REPLICA, 0, handle, write.length, write.crc, write.moment_ms)
-        place = self._places.get(handle)
-        if place is None:
+        location = self._locations.get(handle)
+        if location is None:
             return None
-        number = place.volume.name.number
-        return RecordHeader(RecordKind.TOMBSTONE, 0, handle, 0, 0, write.moment_ms, number, place.offset)
+        number = location.volume.name.number
+        return RecordHeader(RecordKind.TOMBSTONE, 0, handle, 0, 0, write.moment_ms, number, location.offset)
 
     def _append_records(
         self, volume: Volume, fd: int, records: Sequence[tuple[RecordHeader, tuple[Buffer, ...]]]
     ) -> None:
-        """Append to the present volume, durably, and let the records count; raise `OSError`."""
+        """Append records to the active volume, fsync it and update the locations. May raise `OSError`."""
         heads: list[tuple[RecordHeader, bytes]] = []
         buffers: list[Buffer] = []
         end = volume.end
@@ -386,27 +388,29 @@ class VolumeSet:
         with self._lock:
             for header, head in heads:
                 if header.kind is RecordKind.TOMBSTONE:
-                    place = self._places.get(header.handle)
+                    location = self._locations.get(header.handle)
                     target = header.target_volume, header.target_offset
-                    if place is not None and (place.volume.name.number, place.offset) == target:  # no later life of it
-                        self._discount(self._places.pop(header.handle))
+                    if (
+                        location is not None and (location.volume.name.number, location.offset) == target
+                    ):  # not a newer record
+                        self._discount(self._locations.pop(header.handle))
                     volume.tombstones[header.target_volume] += 1
                 else:
-                    if (moved := self._places.get(header.handle)) is not None:
+                    if (moved := self._locations.get(header.handle)) is not None:
                         self._discount(moved)
-                    self._places[header.handle] = Place(volume, header.offset, header.length)
+                    self._locations[header.handle] = RecordLocation(volume, header.offset, header.length)
                     volume.replica_count += 1
                 volume.live += header.size
                 volume.headers.append(head)
             volume.end = end
 
     @staticmethod
-    def _discount(place: Place) -> None:
-        place.volume.live -= HEADER_SIZE + file_size(place.length)
-        place.volume.replica_count -= 1
+    def _discount(location: RecordLocation) -> None:
+        location.volume.live -= HEADER_SIZE + file_size(location.length)
+        location.volume.replica_count -= 1
 
     def _write_durably(self, volume: Volume, fd: int, buffers: list[Buffer]) -> None:
-        """Append behind the durable end; after a failure nothing of it is left there, or the volume is given up."""
+        """Write and fsync at the end of a volume. On failure, truncate the write; if in doubt, retire the volume."""
         is_written = False
         try:
             _write_all(fd, buffers, volume.end)
@@ -417,7 +421,7 @@ class VolumeSet:
                 os.ftruncate(fd, volume.end)
             except OSError:
                 is_written = True
-            if is_written:  # what is on the disk now is not known: not one more byte goes into this volume
+            if is_written:  # the on-disk state is unknown, so never write to this volume again
                 self._retire()
             raise
 
@@ -425,20 +429,20 @@ class VolumeSet:
         if self._fsync:
             os.fdatasync(fd)
 
-    # --- the life of a volume -------------------------------------------------------------------------------
+    # --- volume lifecycle -----------------------------------------------------------------------------------
 
     def _writable(self) -> tuple[Volume, int]:
-        """Return the present volume and its descriptor, a new one when the last is full; raise `OSError`."""
-        if self._present is not None and self._present[0].end >= self._volume_size:
+        """Return the active volume and its descriptor, creating a volume if needed. May raise `OSError`."""
+        if self._active is not None and self._active[0].end >= self._volume_size:
             self._retire()
-        if self._present is None:
+        if self._active is None:
             self._last_number += 1
             name = VolumeName(self._last_number, os.urandom(SALT_SIZE))
-            path = self.folder / f"{name.text}{_VOLUME}"
+            path = self.directory / f"{name.text}{_VOLUME}"
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             try:
                 if self._fsync:
-                    sync_directory(self.folder)
+                    sync_directory(self.directory)
             except OSError:
                 os.close(fd)
                 path.unlink(missing_ok=True)
@@ -446,25 +450,25 @@ class VolumeSet:
             volume = Volume(name, path)
             with self._lock:
                 self._volumes[name.number] = volume
-            self._present = volume, fd
-        return self._present
+            self._active = volume, fd
+        return self._active
 
     def _retire(self) -> None:
-        """Write no more into the present volume."""
-        if self._present is None:
+        """Close the active volume for writing and write its index."""
+        if self._active is None:
             return
-        volume, fd = self._present
-        self._present = None
-        with contextlib.suppress(OSError):  # what had to be on the disk was synced
+        volume, fd = self._active
+        self._active = None
+        with contextlib.suppress(OSError):  # all committed data is already fsynced
             os.close(fd)
         self._finish(volume)
 
     def _finish(self, volume: Volume) -> None:
-        """Write the index of a full volume; without one the next start reads the volume itself."""
-        draft = volume.path.with_suffix(_DRAFT)
+        """Mark a volume full and write its index. If that fails, the next startup scans the volume."""
+        temporary = volume.path.with_suffix(_TEMPORARY)
         try:
-            self._write_private(draft, encode_index(volume.headers, volume.end))
-            draft.rename(volume.index_path)
+            self._write_private(temporary, encode_index(volume.headers, volume.end))
+            temporary.rename(volume.index_path)
             volume.headers = []
         except OSError as error:
             log.warning("volume_index_not_written", volume=volume.path, reason=error.strerror or str(error))
@@ -472,84 +476,85 @@ class VolumeSet:
             volume.is_full = True
 
     def _write_private(self, path: Path, data: bytes) -> None:
-        """Write a file anew, durably, that only the daemon's user may read."""
+        """Create or overwrite a file with mode 0600, and fsync it."""
         with opened_fd(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW) as fd:
             _write_all(fd, [data], 0)
             self._sync(fd)
 
     # --- compaction (dfs.chunk.volumes.compaction decides when) -----------------------------------------------------
 
-    def worst(self) -> Volume | None:
-        """Return the volume that is to be compacted next."""
+    def compaction_candidate(self) -> Volume | None:
+        """Return the best candidate for compaction, or None."""
         with self._lock:
             worth = [volume for volume in self._volumes.values() if volume.is_worth_compacting]
             return max(worth, key=self._urgency, default=None)
 
     def _urgency(self, volume: Volume) -> tuple[bool, bool, int, int]:
-        """Return what is greatest for the volume to be compacted next; the lock is held.
+        """Return the sort key for compaction; the greatest goes first. The caller holds the lock.
 
-        A full disk has little room for what must outlive a volume: no replica, then, and few tombstones.
+        Volumes with superseded records come first, then those without live replicas and with the fewest tombstones to
+        move, because a full disk has little space for moved records.
         """
         number, is_empty = volume.name.number, not volume.replica_count
         tombstones = sum(n for target, n in volume.tombstones.items() if target != number and target in self._volumes)
         return volume.has_outdated, is_empty, -tombstones if is_empty else 0, volume.end - volume.live
 
     def restore_ballast(self) -> None:
-        """Take the room for deletions on a full disk again."""
-        with self._turns.paused():
+        """Restore the ballast that reserves space for deletions on a full disk."""
+        with self._group_commit.paused():
             if not self._is_closed:
                 self._ballast.restore()
 
     def headers(self, volume: Volume) -> list[RecordHeader]:
-        """Return the headers of a full volume; raise as `read_volume`."""
-        if volume.headers:  # there was no room for its index, and to read all of it may fail
+        """Return the record headers of a full volume; raise like `read_volume`."""
+        if volume.headers:  # the index could not be written, and scanning the volume may fail
             return list(decode_index(encode_index(volume.headers, volume.end))[0])
         return self._read(volume).headers
 
     def is_needed(self, volume: Volume, header: RecordHeader) -> bool:
-        """Whether a record of `volume` must outlive it."""
-        if header.offset >= volume.end:  # it was not synced, and could not be cut off: it never counted
+        """Return whether a record must be moved before its volume is removed."""
+        if header.offset >= volume.end:  # never committed: both its fsync and the truncation failed
             return False
         if header.kind is RecordKind.TOMBSTONE:
             return header.target_volume != volume.name.number and header.target_volume in self._volumes
-        place = self._places.get(header.handle)
-        return place is not None and place.volume is volume and place.offset == header.offset
+        location = self._locations.get(header.handle)
+        return location is not None and location.volume is volume and location.offset == header.offset
 
     def move(self, source: Volume, records: Sequence[tuple[RecordHeader, bytes]]) -> None:
-        """Append what is still needed of some records of `source` to the present volume, durably."""
+        """Durably append to the active volume those `records` of `source` that are still needed."""
         are_deletions = all(header.kind is RecordKind.TOMBSTONE for header, _ in records)
-        with self._turns.paused():
-            self._find_room(partial(self._move, source, records), are_deletions=are_deletions)
+        with self._group_commit.paused():
+            self._append_with_ballast(partial(self._move, source, records), are_deletions=are_deletions)
 
     def _move(self, source: Volume, records: Sequence[tuple[RecordHeader, bytes]]) -> None:
         self._check_usable()
-        with self._errors_judged("compacting a volume"):
+        with self._translate_errors("compacting a volume"):
             present = self._writable()
             needed = [(header, (body,)) for header, body in records if self.is_needed(source, header)]
             if not needed:
                 return
             had_outdated = source.has_outdated
-            source.has_outdated = True  # from here on it holds copies that only their copies hide
+            source.has_outdated = True  # the originals are now superseded, with no tombstones
             try:
                 self._append_records(*present, needed)
             except OSError:
-                if self._present is not None:  # nothing of them was left there
+                if self._active is not None:  # the failed write was truncated completely
                     source.has_outdated = had_outdated
                 raise
 
     def remove(self, volume: Volume) -> bool:
-        """Remove a volume of which nothing counts any more; whether that was so."""
-        with self._turns.paused():
+        """Remove a volume if it has no live replicas, and return whether it was removed."""
+        with self._group_commit.paused():
             self._check_usable()
             if volume.replica_count:
                 return False
-            with self._errors_judged("removing a volume"):
-                self._writable()  # the highest number stays in use: an old tombstone must not name a new record
-                with opened_fd(self.folder, os.O_RDONLY | os.O_DIRECTORY) as folder:
+            with self._translate_errors("removing a volume"):
+                self._writable()  # keep the highest number in use, or an old tombstone could match a new record
+                with opened_fd(self.directory, os.O_RDONLY | os.O_DIRECTORY) as directory:
                     volume.path.unlink(missing_ok=True)
                     volume.index_path.unlink(missing_ok=True)
                     if self._fsync:
-                        os.fsync(folder)  # before any tombstone that names this volume may go
+                        os.fsync(directory)  # must be durable before tombstones for this volume are dropped
             with self._lock:
                 del self._volumes[volume.name.number]
                 for other in self._volumes.values():
@@ -560,64 +565,68 @@ class VolumeSet:
     # --- damage -----------------------------------------------------------------------------------------------
 
     def held_by(self, volume: Volume) -> list[RecordHeader]:
-        """Return where the replicas are that count and are in `volume`: headers without CRC and moment."""
+        """Return headers, without CRC and timestamp, for the live replicas in `volume`."""
         with self._lock:
-            return [_header_at(handle, place) for handle, place in self._places.items() if place.volume is volume]
+            return [
+                _header_at(handle, location)
+                for handle, location in self._locations.items()
+                if location.volume is volume
+            ]
 
     def forget(self, handle: ChunkHandle) -> None:
-        """Count a replica as garbage whose end could not be made durable: until its volume goes, a start finds it."""
+        """Drop a replica whose tombstone could not be written. A restart finds it until its volume is compacted."""
         with self._lock:
-            place = self._places.pop(handle, None)
-            if place is not None:
-                self._discount(place)
-                place.volume.has_outdated = True
+            location = self._locations.pop(handle, None)
+            if location is not None:
+                self._discount(location)
+                location.volume.has_outdated = True
 
-    def copy_aside(self, handle: ChunkHandle, reason: str) -> None:
-        """Put a copy of a damaged replica into the quarantine; `delete` takes the replica itself away."""
-        place = self._places.get(handle)
-        if place is None:
+    def copy_to_quarantine(self, handle: ChunkHandle, reason: str) -> None:
+        """Copy a corrupt replica to the quarantine. The caller removes the replica with `delete`."""
+        location = self._locations.get(handle)
+        if location is None:
             return
-        self._copy_aside(place.volume, _header_at(handle, place), reason)
-        if place.volume.has_bad_place:
-            with self._turns.paused():
-                if self._present is not None and self._present[0] is place.volume:
-                    self._retire()  # with an index no start has to read all of it
+        self._copy_to_quarantine(location.volume, _header_at(handle, location), reason)
+        if location.volume.has_bad_sector:
+            with self._group_commit.paused():
+                if self._active is not None and self._active[0] is location.volume:
+                    self._retire()  # with an index, startup does not have to scan the bad sectors
 
-    def _copy_aside(self, volume: Volume, header: RecordHeader, reason: str) -> None:
-        draft = self.disk.temporary / id_text(header.handle)
+    def _copy_to_quarantine(self, volume: Volume, header: RecordHeader, reason: str) -> None:
+        temporary = self.disk.temporary / id_text(header.handle)
         try:
             with opened_fd(volume.path, os.O_RDONLY) as fd:
-                data, bad_pages = read_around(fd, header.start, header.size - HEADER_SIZE)
-            volume.has_bad_place = volume.has_bad_place or bool(bad_pages)
-            self._write_private(draft, data)
+                data, bad_pages = read_skipping_bad_pages(fd, header.start, header.size - HEADER_SIZE)
+            volume.has_bad_sector = volume.has_bad_sector or bool(bad_pages)
+            self._write_private(temporary, data)
         except OSError as error:
-            volume.has_bad_place = volume.has_bad_place or error.errno == errno.EIO
+            volume.has_bad_sector = volume.has_bad_sector or error.errno == errno.EIO
             log.warning("damaged_replica_not_kept", handle=header.handle, reason=error.strerror or str(error))
-            with contextlib.suppress(OSError):  # the next start empties tmp/
-                draft.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # the next startup empties tmp/
+                temporary.unlink(missing_ok=True)
             return
-        self.disk.quarantine(draft, reason)
+        self.disk.quarantine(temporary, reason)
 
     def close(self) -> None:
-        """Let go of all files; nothing needs to be written."""
-        with self._turns.paused():
+        """Close all files. Nothing needs to be flushed."""
+        with self._group_commit.paused():
             self._is_closed = True
-            if self._present is not None:
-                with contextlib.suppress(OSError):  # what had to be on the disk was synced
-                    os.close(self._present[1])
-                self._present = None
+            if self._active is not None:
+                with contextlib.suppress(OSError):  # all committed data is already fsynced
+                    os.close(self._active[1])
+                self._active = None
         self._files.close()
 
     @contextlib.contextmanager
-    def _errors_judged(self, doing: str) -> Iterator[None]:
+    def _translate_errors(self, operation: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            raise self.disk.judge(error, doing) from None
+            raise self.disk.handle_error(error, operation) from None
 
 
-def _header_at(handle: ChunkHandle, place: Place) -> RecordHeader:
-    return RecordHeader(RecordKind.REPLICA, place.offset, handle, place.length)
+def _header_at(handle: ChunkHandle, location: RecordLocation) -> RecordHeader:
+    return RecordHeader(RecordKind.REPLICA, location.offset, handle, location.length)
 
 
 def _write_all(fd: int, buffers: Sequence[Buffer], offset: int) -> None:

@@ -1,1 +1,1 @@
-"""Interrupt each operation of the client at every one of its steps, and look at what is left."""
+"""Crash-point testing: interrupt each client operation at every step and check the resulting state."""

@@ -1,4 +1,4 @@
-"""The operations of a client that take more than one step, as `tests.support.crash_points.world` interrupts them."""
+"""The multi-step client operations that `tests.support.crash_points.world` interrupts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _put(client: DfsClient, path: str, data: bytes) -> None:
 
 
 def _nothing(client: DfsClient, directory: str) -> None:
-    """The directory is all that is needed."""
+    """Prepare nothing; the operation needs only the empty directory."""
 
 
 def _one(client: DfsClient, directory: str) -> None:
@@ -62,10 +62,10 @@ def _half_empty_pack(client: DfsClient, directory: str) -> None:
 def _put_many(client: DfsClient, directory: str, count: int = 6, size: int = 900) -> None:
     failures: list[DfsError] = []
 
-    def by_itself(item: PackItem) -> None:
+    def put_separately(item: PackItem) -> None:
         client.put(item.source, item.path)
 
-    events = PackEvents(lambda _item, _size: None, lambda _item, error: failures.append(error), by_itself)
+    events = PackEvents(lambda _item, _size: None, lambda _item, error: failures.append(error), put_separately)
     with tempfile.TemporaryDirectory(prefix="dfs-crash-") as name:
         for number in range(count):
             (Path(name) / str(number)).write_bytes(bytes([number]) * size)
@@ -76,7 +76,7 @@ def _put_many(client: DfsClient, directory: str, count: int = 6, size: int = 900
 
 
 class _RollOver:
-    """Five records of a quarter of a chunk: the tail is full before the last ones."""
+    """Appends five quarter-chunk records, so that the tail fills up and rolls over."""
 
     def __init__(self) -> None:
         self.acknowledged = 0  # bytes
@@ -91,7 +91,7 @@ class _RollOver:
 
 def _repack(client: DfsClient, directory: str) -> None:
     report = client.repack(directory)
-    assert report.file_count + report.conflict_count, "there was something to move"
+    assert report.file_count + report.conflict_count, "the repack must have files to move"
 
 
 def _empty_trash(client: DfsClient, directory: str) -> None:

@@ -1,9 +1,8 @@
-"""Interrupt an operation of the client at every one of its steps, collect the garbage, and look what is left.
+"""The crash-point harness: interrupts a client operation at each step, collects garbage and checks the result.
 
-A step is a message that the client sends. The real duties and heartbeats collect the garbage.
-
-The client, masters' services, state, chunk servers and stores are the real ones, on a memory cluster. The number of
-steps is counted in a run without interruption; so a new operation is covered at all its steps by naming it.
+A step is one message sent by the client. The client, master services, state machine and chunk servers are the real
+ones, running in an in-memory cluster, and the real background tasks and heartbeats collect the garbage. An
+uninterrupted run counts the steps, so a newly listed operation is covered at every step automatically.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ from dfs.net.messages import Message
 from dfs.net.parts import Kind, ScrubStatus
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
-DAY_S = 25 * 3600.0  # longer than anything that nobody wants is kept
+DAY_S = 25 * 3600.0  # longer than any garbage retention period
 HOUR_S = 3600.0
-SWEEPS_MAX = 12  # until nothing is left to collect
+SWEEPS_MAX = 12  # garbage collection rounds before a leak is reported
 TIMEOUT_S = 20.0
-EFFECT_WAIT_S = 1.0  # for an answer that nobody reads: what was sent has taken effect then, also on a busy machine
+EFFECT_WAIT_S = 1.0  # wait for a reply that will be dropped, so that the request has taken effect
 CHUNK_SIZE = 64 * 1024
 RECORD_SIZE = CHUNK_SIZE // 4
 
@@ -45,21 +44,21 @@ Tree = dict[str, bytes]
 
 
 class Fault(Enum):
-    """What happens at a step."""
+    """The fault injected at a step."""
 
-    DIES_BEFORE = "the client dies before it sends"
-    DIES_AFTER = "the client dies after it sent"
-    ANSWER_LOST = "the answer is lost"
+    DIES_BEFORE = "the client dies before sending"
+    DIES_AFTER = "the client dies after sending"
+    ANSWER_LOST = "the reply is lost"
     SERVER_RESTARTS = "a chunk server restarts"
-    LEADER_CHANGES = "another master leads"
+    LEADER_CHANGES = "the leader changes"
 
 
 class ClientDiedError(Exception):
-    """The client's process ended: nothing that it does from now on has an effect, and nothing is tried again."""
+    """Simulates the death of the client process: no further request is sent or retried."""
 
 
 class ShiftedClock:
-    """The system's clock, as far ahead as a test wants it."""
+    """The system clock plus an offset that the test controls."""
 
     def __init__(self) -> None:
         self.ahead_s = 0.0
@@ -72,7 +71,7 @@ class ShiftedClock:
 
 
 class Steps:
-    """Counts the steps of a client, and lets the fault happen at one of them. Safe in any thread."""
+    """Counts the steps of a client and injects the fault at one of them. Thread-safe."""
 
     def __init__(
         self, step: int = -1, fault: Fault | None = None, world: Callable[[Fault], None] | None = None
@@ -83,7 +82,7 @@ class Steps:
         self._lock = threading.Lock()
 
     def send(self, channel: Channel, send: Callable[[], None]) -> bool:
-        """Send a message; return whether its answer is to be lost."""
+        """Send a message, and return whether its reply must be dropped."""
         with self._lock:
             is_now = self.count == self._step
             self.count += 1
@@ -97,7 +96,7 @@ class Steps:
             self._world(self._fault)
         send()
         if self._fault is Fault.DIES_AFTER:
-            self.is_dead = True  # found out where it waits for the answer, or at the next step
+            self.is_dead = True  # raised when the client waits for the reply, or at the next step
         return self._fault is Fault.ANSWER_LOST
 
     def _die(self, channel: Channel) -> None:
@@ -111,7 +110,7 @@ class Steps:
 
 
 class _SteppedChannel:
-    """A client's channel whose every message is a step."""
+    """A client channel that counts every message as a step."""
 
     def __init__(self, channel: Channel, steps: Steps) -> None:
         self._channel, self._steps = channel, steps
@@ -134,7 +133,7 @@ class _SteppedChannel:
         return self._channel.receive(deadline)
 
     def call(self, message: Message, deadline: Deadline) -> Message:
-        """As `Channel.call`, in its two halves."""
+        """Wrap `Channel.call`, with fault injection at both the send and the receive."""
         answer: list[Message] = []
         is_lost = self._steps.send(self._channel, lambda: answer.append(self._channel.call(message, deadline)))
         self._is_answer_lost = self._is_answer_lost or is_lost
@@ -142,7 +141,7 @@ class _SteppedChannel:
         return answer[0]
 
     def ask(self, *args: Any, **kwargs: Any) -> Any:
-        """As `Channel.ask`; what the client does not hear is left to `receive`, which tells that it is lost."""
+        """Wrap `Channel.ask`. For a dropped reply, return None so that the caller's `receive` raises the error."""
         answer: list[Any] = []
         is_lost = self._steps.send(self._channel, lambda: answer.append(self._channel.ask(*args, **kwargs)))
         self._is_answer_lost, self._is_answered = self._is_answer_lost or is_lost, answer[0] is not None
@@ -155,8 +154,8 @@ class _SteppedChannel:
 
     def _check(self, deadline: Deadline) -> None:
         if self._is_answer_lost:
-            self._wait_for_effect(deadline)  # it took effect, as far as it got
-            raise ConnectionFailed("the answer was lost", address=self._channel.address)
+            self._wait_for_effect(deadline)  # let the request take effect first
+            raise ConnectionFailed("the reply was lost", address=self._channel.address)
         try:
             self._steps.check_alive()
         except ClientDiedError:
@@ -181,30 +180,30 @@ def stepped_client(cluster: MemoryCluster, steps: Steps) -> Iterator[DfsClient]:
         def give(self, address: str, channel: Any, *, bulk: bool = False) -> None:
             super().give(address, channel.unwrapped, bulk=bulk)
 
-    made_of = vars(filesystem)
-    before, made_of["ChannelPool"] = made_of["ChannelPool"], SteppedPool
+    module_globals = vars(filesystem)
+    before, module_globals["ChannelPool"] = module_globals["ChannelPool"], SteppedPool
     try:
         client = cluster.client(timeout_s=TIMEOUT_S, parallel=1)
     finally:
-        made_of["ChannelPool"] = before
+        module_globals["ChannelPool"] = before
     with client:
         yield client
 
 
 class Scope(Enum):
-    """What is changed whole or not at all."""
+    """The unit of atomicity of an operation."""
 
-    ALL = "everything together"
+    ALL = "the whole operation"
     FILE = "each file"
-    RECORD = "each record of RECORD_SIZE bytes that is appended"
+    RECORD = "each appended record of RECORD_SIZE bytes"
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """`prepare` makes a directory ready for `act`.
+    """An operation under test: `prepare` sets up a directory, and `act` runs the operation in it.
 
-    `scope`: nothing between before and after is ever seen of that. `acknowledged`: bytes of records that the last `act`
-    was told to be in their file. `is_visible`: users see what it does.
+    `scope` is the unit that must change atomically. `acknowledged` returns the bytes of records acknowledged to the
+    last `act`. `is_visible` says whether the operation changes anything that users can see.
     """
 
     prepare: Callable[[DfsClient, str], None]
@@ -215,21 +214,21 @@ class Operation:
 
 
 class CrashWorld:
-    """A memory cluster with everything that collects garbage, driven by hand."""
+    """An in-memory cluster whose garbage collection is driven explicitly by the test."""
 
-    def __init__(self, folder: Path, *, is_on_disk: bool = False) -> None:
+    def __init__(self, directory: Path, *, is_on_disk: bool = False) -> None:
         self.clock = ShiftedClock()
         self.cluster = MemoryCluster(
-            folder, masters=2, chunk_servers=4, chunk_size=CHUNK_SIZE, clock=self.clock, is_on_disk=is_on_disk
+            directory, masters=2, chunk_servers=4, chunk_size=CHUNK_SIZE, clock=self.clock, is_on_disk=is_on_disk
         )
-        self.cluster.run(self.leader.service.upgrade.raise_level("a test"))  # so that chunks name their writers
+        self.cluster.run(self.leader.service.upgrade.raise_level("a test"))  # so that chunks record their writers
         self._restarts = 0
 
     def close(self) -> None:
         self.cluster.close()
 
     def disturb(self, fault: Fault) -> None:
-        """Restart one chunk server after the other, or change the leader."""
+        """Restart the next chunk server in round-robin order, or change the leader."""
         if fault is Fault.LEADER_CHANGES:
             self.lead_other()
             return
@@ -246,13 +245,13 @@ class CrashWorld:
         return self.cluster.master(self.cluster.group.leader or "m1")
 
     def lead_other(self) -> None:
-        """Let the other master lead."""
+        """Transfer leadership to the other master."""
         self.cluster.lead("m2" if self.leader.name == "m1" else "m1")
 
     # --- garbage --------------------------------------------------------------------------------------------
 
     def collect(self) -> None:
-        """Let time pass and everybody do his duty until nothing is left to collect; raise when something stays."""
+        """Advance the clock and run the background tasks until all garbage is collected; fail if any remains."""
         left: list[str] = []
         for sweep in range(SWEEPS_MAX):
             self.clock.ahead_s += DAY_S if sweep == 0 else HOUR_S
@@ -260,9 +259,9 @@ class CrashWorld:
             left = self.leaks()
             if not left:
                 break
-        assert not left, f"after {SWEEPS_MAX} sweeps there is still: {'; '.join(left[:5])}"
+        assert not left, f"leaks remain after {SWEEPS_MAX} sweeps: {'; '.join(left[:5])}"
         for master in self.cluster.masters:
-            self.cluster.run(self._check_counted(master.state))
+            self.cluster.run(self._check_space_usage(master.state))
 
     def _sweep(self) -> None:
         master = self.leader
@@ -278,17 +277,17 @@ class CrashWorld:
             TailTask(master.service.tails, master.state, master.service.leadership),
             WritersTask(master.service.writers, master.state, master.service.reports, master.service.leadership),
         ]
-        keepers = [_Keeper(self.cluster, server, self.clock) for server in self.cluster.chunk_servers]
-        for keeper in keepers:
-            keeper.beat()
+        servers = [_ServerTasks(self.cluster, server, self.clock) for server in self.cluster.chunk_servers]
+        for tasks in servers:
+            tasks.beat()
         for duty in duties:
             self.cluster.run(duty.run_once())
-        for keeper in keepers:
-            keeper.beat()
-            keeper.close()
+        for tasks in servers:
+            tasks.beat()
+            tasks.close()
 
-    async def _check_counted(self, state: MasterState) -> None:
-        """Raise unless what `dfs df` tells is what is on the servers."""
+    async def _check_space_usage(self, state: MasterState) -> None:
+        """Assert that the usage reported by `dfs df` matches what the chunk servers store."""
         state.check_invariants()
         space = state.space(None)
         held = [
@@ -296,10 +295,10 @@ class CrashWorld:
         ]
         stored_size = sum(replica.length for replica in held if replica is not None)
         counted = (space.chunk_stored_size, space.garbage_count, space.garbage_stored_size)
-        assert counted == (stored_size, 0, 0), f"{space} is counted, {stored_size} bytes are stored"
+        assert counted == (stored_size, 0, 0), f"the master reports {space}, but {stored_size} bytes are stored"
 
     def leaks(self) -> list[str]:
-        """Return what no file, snapshot or trash holds, and is not gone yet."""
+        """Describe the chunks and tails that still exist although no file, snapshot or trash entry needs them."""
         state, found = self.leader.state, []
         if state.chunks.garbage_handles():
             found.append(f"{len(state.chunks.garbage_handles())} chunks are garbage")
@@ -309,13 +308,13 @@ class CrashWorld:
             for handle in server.store.handles():
                 chunk = state.chunk(handle)
                 if chunk is None or server.store.server_id not in chunk.servers:
-                    found.append(f"{server.name} holds chunk {handle.hex()}, which is in no file")
+                    found.append(f"{server.name} holds chunk {handle.hex()}, which no file references")
             found += [f"{server.name} holds tail {tail.handle.hex()}" for tail in server.service.tails.held()]
         return found
 
 
-class _Keeper:
-    """The conversation of one chunk server with the masters, as its daemon has it, in single steps."""
+class _ServerTasks:
+    """Runs the heartbeats, deletions and tail reports of one chunk server step by step."""
 
     def __init__(self, cluster: MemoryCluster, server: MemoryChunkServer, clock: Clock) -> None:
         masters = [master.address for master in cluster.config.masters]
@@ -347,11 +346,11 @@ class _Keeper:
         self._tails.close()
 
 
-# --- looking ------------------------------------------------------------------------------------------------------
+# --- inspection ---------------------------------------------------------------------------------------------------
 
 
-def look(client: DfsClient, directory: str) -> Tree:
-    """Return all that users see of a directory: files, directories, snapshots with their content, its trash."""
+def visible_state(client: DfsClient, directory: str) -> Tree:
+    """Return the user-visible state of a directory: files, subdirectories, snapshots and trash entries."""
     found = _content(client, directory)
     for snapshot in client.snapshots.list(directory):
         name = f".snapshot/{snapshot.name}"
@@ -373,15 +372,15 @@ def _content(client: DfsClient, directory: str) -> Tree:
     return found
 
 
-def check_counted(client: DfsClient, directory: str) -> None:
-    """Raise unless the quota of a directory counts exactly what is in it."""
+def check_quota_usage(client: DfsClient, directory: str) -> None:
+    """Assert that the quota usage of a directory matches its content exactly."""
     quota = next(quota for quota in client.quotas.effective(directory) if quota.path == directory)
     names = stored_size = 0
     for _, status in client.walk(directory):
         names += 1
         stored_size += status.size * status.replication if status.kind is Kind.FILE and not status.link else 0
     assert (quota.names_used, quota.stored_size_used) == (names, stored_size), (
-        f"{quota} counts {names} and {stored_size}"
+        f"{quota} should count {names} names and {stored_size} bytes"
     )
 
 
@@ -389,22 +388,22 @@ def check_counted(client: DfsClient, directory: str) -> None:
 
 
 class CrashPoints:
-    """Runs one operation with an interruption at each step; judges each, and collects the garbage of all."""
+    """Runs one operation with a fault at each step, checks each result and collects the garbage of all runs."""
 
     def __init__(self, world: CrashWorld, name: str, operation: Operation) -> None:
         self._world, self._name, self._operation = world, name, operation
         self._count = 0
-        self._seen: dict[str, tuple[Tree, str]] = {}  # by directory, with the interruption
+        self._seen: dict[str, tuple[Tree, str]] = {}  # directory -> its state and a description of the fault
         with world.cluster.client(timeout_s=TIMEOUT_S) as client:
             directory = self._ready(client)
-            self._before = look(client, directory)
+            self._before = visible_state(client, directory)
             steps = Steps()
             with stepped_client(world.cluster, steps) as acting:
                 operation.act(acting, directory)
-            self._after = look(client, directory)
-        assert steps.count, f"{name} takes no step"
+            self._after = visible_state(client, directory)
+        assert steps.count, f"{name} sends no messages"
         assert (self._after != self._before) is operation.is_visible, (
-            f"{name} changes {'nothing' * operation.is_visible}"
+            f"{name} {'has no' if operation.is_visible else 'has a'} visible effect"
         )
         self.steps = steps.count
 
@@ -417,9 +416,9 @@ class CrashPoints:
         return directory
 
     def run(self, fault: Fault, step: int, *, collects: bool = False) -> None:
-        """Interrupt at one step; raise AssertionError when a promise is broken.
+        """Inject a fault at one step, and raise AssertionError if a guarantee is violated.
 
-        `collects`: also look at it once the garbage is collected. Else `collect` does that for all steps together.
+        With `collects`, also collect garbage and check again. Otherwise a later `collect` does so for all runs.
         """
         where = f"{self._name}, step {step} of {self.steps}: {fault.value}"
         with self._world.cluster.client(timeout_s=TIMEOUT_S) as client:
@@ -433,24 +432,24 @@ class CrashPoints:
                 error = raised
             except ClientDiedError:
                 pass
-            seen = look(client, directory)
-            self._judge(seen, error, steps.is_dead, where)
-            check_counted(client, directory)
+            seen = visible_state(client, directory)
+            self._check_result(seen, error, steps.is_dead, where)
+            check_quota_usage(client, directory)
             self._seen[directory] = (seen, where)
         if collects:
             self.collect()
 
     def collect(self) -> None:
-        """Collect all garbage, and look whether what was seen before is still there, and nothing else."""
+        """Collect all garbage, and check that the visible state of every earlier run is unchanged."""
         self._world.collect()
         with self._world.cluster.client(timeout_s=TIMEOUT_S) as client:
             for directory, (seen, where) in self._seen.items():
-                now = look(client, directory)
-                assert now == seen, f"{where}: the garbage collection took something: {_difference(now, seen)}"
-                check_counted(client, directory)
+                now = visible_state(client, directory)
+                assert now == seen, f"{where}: garbage collection changed: {_difference(now, seen)}"
+                check_quota_usage(client, directory)
                 self._remove(client, directory)
             self._seen.clear()
-        self._world.collect()  # nothing is left of them, in whichever state they were
+        self._world.collect()  # removing the directories must leak nothing either
 
     def _remove(self, client: DfsClient, directory: str) -> None:
         for snapshot in list(client.snapshots.list(directory)):
@@ -460,29 +459,31 @@ class CrashPoints:
                 client.empty_trash(entry.trash_id)
         client.delete(directory, recursive=True, skip_trash=True)
 
-    def _judge(self, seen: Tree, error: DfsError | None, is_dead: bool, where: str) -> None:
+    def _check_result(self, seen: Tree, error: DfsError | None, is_dead: bool, where: str) -> None:
         if error is None and not is_dead:
-            assert seen == self._after, (
-                f"{where}: it was acknowledged, but is not there: {_difference(seen, self._after)}"
-            )
+            assert seen == self._after, f"{where}: acknowledged changes are missing: {_difference(seen, self._after)}"
             return
         if self._operation.scope is Scope.ALL:
-            assert seen in (self._before, self._after), f"{where}: half of it is seen: {_difference(seen, self._after)}"
+            assert seen in (self._before, self._after), (
+                f"{where}: partial result visible: {_difference(seen, self._after)}"
+            )
         for path in seen.keys() | self._before.keys() | self._after.keys():
             before, after, now = (tree.get(path) for tree in (self._before, self._after, seen))
             if self._operation.scope is Scope.RECORD and before and after and now and before != after:
-                assert _is_between(before, now, after), f"{where}: {path} ends in half a record, or in none of ours"
+                assert _is_between(before, now, after), f"{where}: {path} ends in a partial or unknown record"
                 least = len(before) + self._operation.acknowledged()
                 assert len(now) >= least, f"{where}: {path} has {len(now)} bytes, {least} were acknowledged"
             else:
-                assert now in (before, after), f"{where}: {path} is neither as before nor as after"
-        is_whole = self._operation.scope is Scope.ALL  # of several files or records some may be there
+                assert now in (before, after), f"{where}: {path} matches neither the old nor the new state"
+        is_whole = self._operation.scope is Scope.ALL  # otherwise some of the files or records may exist
         if error is not None and is_whole and not is_dead and not error.may_have_happened:
-            assert seen == self._before, f"{where}: it said that nothing happened ({error.message})"
+            assert seen == self._before, (
+                f"{where}: the operation failed definitively but had an effect ({error.message})"
+            )
 
 
 def _is_between(before: bytes, now: bytes, after: bytes) -> bool:
-    """Whether whole records were appended."""
+    """Return whether `now` is `before` plus a whole number of the records in `after`."""
     return now.startswith(before) and after.startswith(now) and (len(now) - len(before)) % RECORD_SIZE == 0
 
 

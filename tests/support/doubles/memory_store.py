@@ -1,6 +1,6 @@
-"""The store's twin without disks: the same promises over anonymous memory, for tests and simulations.
+"""An in-memory ChunkStore for tests and simulations.
 
-Replicas are memory files, so that even sendfile works on them.
+Replicas are memfd files, so sendfile works on them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dfs.system.syscalls import memfd_create
 
 
 class MemoryReader:
-    """A descriptor of its own onto a memory file."""
+    """A reader with its own descriptor for a replica's memory file."""
 
     def __init__(self, fd: int, footer: Footer) -> None:
         self.fd = fd
@@ -42,7 +42,7 @@ class MemoryReader:
 
 
 class MemoryStore:
-    """A `ChunkStore` of `capacity` bytes (contract: dfs.chunk.replicas)."""
+    """An implementation of dfs.chunk.replicas.ChunkStore with `capacity` bytes."""
 
     def __init__(self, server_id: ServerId, capacity: int, clock: Clock = SYSTEM_CLOCK) -> None:
         self.server_id = server_id
@@ -57,8 +57,8 @@ class MemoryStore:
     def create(self, handle: ChunkHandle) -> MemoryReplicaWriter:
         with self._lock:
             if handle in self._held or handle in self._being_written:
-                raise ChunkExists(f"chunk {id_text(handle)} exists here already; write under a new handle")
-            self.take_room(1, reserve_only=True)
+                raise ChunkExists(f"chunk {id_text(handle)} already exists on this server; retry with a new handle")
+            self.allocate(1, reserve_only=True)
             self._being_written.add(handle)
         return MemoryReplicaWriter(self, handle, memfd_create(id_text(handle)))
 
@@ -75,8 +75,8 @@ class MemoryStore:
     ) -> bool:
         return False
 
-    def take_room(self, size: int, *, reserve_only: bool = False) -> None:
-        """Count `size` bytes as used (negative: given back); raise `DiskFull`."""
+    def allocate(self, size: int, *, reserve_only: bool = False) -> None:
+        """Allocate `size` bytes, or release them if `size` is negative; raise `DiskFull`."""
         with self._lock:
             if self._used + size > self._capacity:
                 raise DiskFull(f"memory store of {self._capacity} bytes is full; write elsewhere")
@@ -84,7 +84,7 @@ class MemoryStore:
                 self._used += size
 
     def finish_writing(self, handle: ChunkHandle, fd: int, footer: Footer | None) -> Replica | None:
-        """Hear from a writer that it is done; with a footer the replica becomes visible."""
+        """Release a writer's handle. If a footer is given, make the replica visible."""
         with self._lock:
             self._being_written.discard(handle)
             if footer is None:
@@ -92,7 +92,7 @@ class MemoryStore:
                 return None
             replica = Replica(handle, footer.length, footer.crc, self._clock.wall_ms())
             self._held[handle] = (replica, fd, footer)
-            self.changes.published(replica)  # under the lock: whoever removes it at once is heard after this
+            self.changes.published(replica)  # under the lock, so that an immediate removal is reported after this
         return replica
 
     def open(self, handle: ChunkHandle) -> MemoryReader:
@@ -149,7 +149,7 @@ class MemoryStore:
 
 
 class MemoryReplicaWriter:
-    """A replica on its way into a `MemoryStore`."""
+    """Writes one replica to a `MemoryStore`."""
 
     def __init__(self, store: MemoryStore, handle: ChunkHandle, fd: int) -> None:
         self._store = store
@@ -167,7 +167,7 @@ class MemoryReplicaWriter:
                 handle=id_text(self._handle),
                 server=id_text(self._store.server_id),
             )
-        self._store.take_room(len(data))
+        self._store.allocate(len(data))
         os.pwrite(self._fd, data, self._blocks.length)
         self._blocks.add(len(data), checksums)
 
@@ -185,5 +185,5 @@ class MemoryReplicaWriter:
     def discard(self) -> None:
         if self._is_open:
             self._is_open = False
-            self._store.take_room(-self._blocks.length)
+            self._store.allocate(-self._blocks.length)
             self._store.finish_writing(self._handle, self._fd, None)

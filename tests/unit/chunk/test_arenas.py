@@ -1,4 +1,4 @@
-"""Do many threads share few arenas once it was asked for, and have many without?"""
+"""Tests for limiting the number of malloc arenas that threads use."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dfs.chunk.daemon import ARENAS_MAX
 ALLOCATE = """
 import threading
 from pathlib import Path
-from dfs.chunk.daemon import share_arenas
+from dfs.chunk.daemon import limit_arenas
 {share}
 SIZE = 64 << 20
 kept, together = [], threading.Barrier(16)
@@ -33,7 +33,7 @@ print(found)
 
 
 def arenas(share: str) -> int:
-    """Return how many arenas a process has beside the first one; each is 64 MiB of addresses, a part of it in use."""
+    """Return the number of non-main arenas in a process. Each reserves 64 MiB of address space."""
     command = [sys.executable, "-c", ALLOCATE.format(share=share)]
     return int(subprocess.run(command, check=True, capture_output=True, timeout=60).stdout)
 
@@ -41,4 +41,4 @@ def arenas(share: str) -> int:
 def test_threads_share_arenas() -> None:
     if arenas("") <= ARENAS_MAX:
         pytest.skip("this C library has no arenas to share")
-    assert arenas("share_arenas()") < ARENAS_MAX
+    assert arenas("limit_arenas()") < ARENAS_MAX

@@ -1,6 +1,6 @@
-"""Does a chunk go down a chain of three servers whole or not at all, and is the right one blamed?
+"""Tests for chain replication: a write reaches all servers or none, and errors name the failed server.
 
-The servers are real ones in this process, over loopback.
+The servers are real, run in this process and communicate over loopback.
 """
 
 from __future__ import annotations
@@ -66,14 +66,14 @@ SIZES = [1, BLOCK_SIZE - 1, BLOCK_SIZE, BLOCK_SIZE + 1, 5 * PIECE + 12_345]
 
 @pytest.fixture
 def servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[LoopbackChunkServer]]:
-    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # power cuts are not in question here
+    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # durability is not under test
     with loopback_servers(tmp_path, "a", "b", "c") as servers:
         yield servers
 
 
 @pytest.fixture
 def channel(servers: list[LoopbackChunkServer]) -> Iterator[Channel]:
-    """A client's connection to the first server."""
+    """Return a client connection to the first server."""
     with Channel.connect(servers[0].address, KEY, soon(), bulk=True) as connected:
         yield connected
 
@@ -118,11 +118,11 @@ def assert_nothing_left(servers: list[LoopbackChunkServer], handle: ChunkHandle)
     wait_until(lambda: all(server.store.replica(handle) is None for server in servers), soon())
 
 
-# --- what goes well -----------------------------------------------------------------------------------
+# --- successful writes -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_chunk_is_on_all_three_servers_when_it_is_acknowledged(
+def test_chunk_is_on_all_servers_when_acknowledged(
     servers: list[LoopbackChunkServer], channel: Channel, size: int
 ) -> None:
     data = os.urandom(size)
@@ -142,9 +142,7 @@ def test_chains_of_any_length_work(servers: list[LoopbackChunkServer], channel: 
     assert [server.store.replica(handle) is not None for server in servers] == [n < count for n in range(3)]
 
 
-def test_pieces_of_the_largest_size_and_mixed_sizes_make_one_chunk(
-    servers: list[LoopbackChunkServer], channel: Channel
-) -> None:
+def test_chunk_can_mix_piece_sizes_up_to_the_maximum(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     data = os.urandom(WRITE_PIECE_SIZE_MAX + 3 * BLOCK_SIZE + 5)
     handle = new_chunk_handle()
     open_chunk(channel, servers, handle)
@@ -155,34 +153,32 @@ def test_pieces_of_the_largest_size_and_mixed_sizes_make_one_chunk(
     assert read(channel, handle, 0, len(data))[1] == data
 
 
-def test_connections_are_used_again_all_along_the_chain(servers: list[LoopbackChunkServer], channel: Channel) -> None:
+def test_connections_are_reused_along_the_chain(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     for _ in range(20):
         write(channel, servers, os.urandom(1000))
     assert [server.connections for server in servers] == [1, 1, 1]
 
 
-def test_idle_connections_to_peers_grow_old_and_are_made_anew(
-    servers: list[LoopbackChunkServer], channel: Channel
-) -> None:
+def test_idle_peer_connections_expire_and_are_reopened(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     peers = PeerConnections(KEY)
     first = peers.take(servers[1].address, soon())
     peers.give(first)
     assert peers.take(servers[1].address, soon()) is first
     peers.give(first)
-    peers.close_old(0.0)
+    peers.close_idle(0.0)
     assert first.is_broken
     second = peers.take(servers[1].address, soon())
     assert second is not first
     second.close()
-    peers.give(second)  # a broken one is not kept
+    peers.give(second)  # a broken connection is not pooled
     with peers.take(servers[1].address, soon()) as third:
         assert third is not second
     peers.close()
 
 
-def test_small_chunk_sent_in_one_go_is_answered_once(servers: list[LoopbackChunkServer], channel: Channel) -> None:
+def test_pipelined_small_chunks_get_one_reply_each(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     handles = [new_chunk_handle() for _ in range(5)]
-    for handle in handles:  # five whole chunks under way before the first answer is read
+    for handle in handles:  # five complete chunks are sent before the first reply is read
         open_chunk(channel, servers, handle)
         send_piece(channel, b"small")
         channel.send(FinishChunk(5, crc32c(b"small")), soon())
@@ -215,7 +211,7 @@ def test_any_aligned_range_is_read(servers: list[LoopbackChunkServer], channel: 
         assert reply.chunk_length == len(data)
 
 
-# --- what is refused ------------------------------------------------------------------------------------
+# --- rejected requests ------------------------------------------------------------------------------------
 
 
 def test_reads_need_a_valid_token_and_an_aligned_range(servers: list[LoopbackChunkServer], channel: Channel) -> None:
@@ -235,7 +231,7 @@ def test_reads_need_a_valid_token_and_an_aligned_range(servers: list[LoopbackChu
     assert_usable(channel)
 
 
-def test_write_without_right_is_refused_and_the_connection_lives_on(
+def test_unauthorized_write_is_rejected_and_connection_survives(
     servers: list[LoopbackChunkServer], channel: Channel
 ) -> None:
     handle = new_chunk_handle()
@@ -247,19 +243,15 @@ def test_write_without_right_is_refused_and_the_connection_lives_on(
     assert_nothing_left(servers, handle)
 
 
-def test_writer_that_stops_after_a_refusal_can_go_on_at_once(
-    servers: list[LoopbackChunkServer], channel: Channel
-) -> None:
+def test_writer_can_abandon_a_rejected_chunk_and_continue(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     first = write(channel, servers, b"first")
     open_chunk(channel, servers, first)  # exists
     assert isinstance(refusal(channel), ChunkExists)
-    write(channel, servers, b"second")  # without a FinishChunk for the refused one
+    write(channel, servers, b"second")  # no FinishChunk was sent for the rejected chunk
     assert_usable(channel)
 
 
-def test_handle_that_exists_further_down_is_refused_as_such(
-    servers: list[LoopbackChunkServer], channel: Channel
-) -> None:
+def test_existing_handle_downstream_raises_chunk_exists(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     handle = new_chunk_handle()
     with Channel.connect(servers[2].address, KEY, soon()) as direct:
         write(direct, servers[2:], b"there", handle)
@@ -271,7 +263,7 @@ def test_handle_that_exists_further_down_is_refused_as_such(
     assert servers[2].store.verify(handle)
 
 
-def test_empty_chunk_and_wrong_sums_are_refused(servers: list[LoopbackChunkServer], channel: Channel) -> None:
+def test_empty_chunk_and_wrong_checksums_are_rejected(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     for data, length, crc, expected in [
         (b"", 0, 0, InvalidArgument),
         (b"abc", 4, crc32c(b"abc"), InvalidArgument),
@@ -287,7 +279,7 @@ def test_empty_chunk_and_wrong_sums_are_refused(servers: list[LoopbackChunkServe
         assert_usable(channel)
 
 
-def test_misshapen_pieces_are_refused(servers: list[LoopbackChunkServer], channel: Channel) -> None:
+def test_malformed_pieces_are_rejected(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     big = bytes(WRITE_PIECE_SIZE_MAX + BLOCK_SIZE)
     for payload, checksums, expected in [
         (big, block_checksums(big), LimitExceeded),
@@ -302,7 +294,7 @@ def test_misshapen_pieces_are_refused(servers: list[LoopbackChunkServer], channe
         assert_usable(channel)
 
 
-def test_chain_that_visits_a_server_twice_or_is_too_long_is_refused(
+def test_chain_with_duplicates_or_too_many_servers_is_rejected(
     servers: list[LoopbackChunkServer], channel: Channel
 ) -> None:
     handle = new_chunk_handle()
@@ -313,13 +305,13 @@ def test_chain_that_visits_a_server_twice_or_is_too_long_is_refused(
     assert_usable(channel)
 
 
-def test_foreign_messages_are_answered_with_an_error(servers: list[LoopbackChunkServer], channel: Channel) -> None:
+def test_unsupported_messages_get_an_error_reply(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     with pytest.raises(ProtocolError):
         channel.call(FinishChunk(1, 2), soon())
     assert_usable(channel)
 
 
-# --- what breaks ------------------------------------------------------------------------------------------
+# --- failures --- ------------------------------------------------------------------------------------------
 
 
 def test_corrupt_piece_is_refused_and_nothing_is_left(servers: list[LoopbackChunkServer], channel: Channel) -> None:
@@ -353,9 +345,7 @@ def test_dead_server_is_named_and_nothing_is_left(
 
 
 @pytest.mark.parametrize("dead", [1, 2])
-def test_server_that_dies_in_the_middle_is_named(
-    servers: list[LoopbackChunkServer], channel: Channel, dead: int
-) -> None:
+def test_server_that_dies_mid_write_is_named(servers: list[LoopbackChunkServer], channel: Channel, dead: int) -> None:
     handle = new_chunk_handle()
     data = os.urandom(PIECE)
     open_chunk(channel, servers, handle)
@@ -363,7 +353,7 @@ def test_server_that_dies_in_the_middle_is_named(
     wait_until(lambda: bool(servers[dead].temporaries()), soon())
     servers[dead].close()
     error: DfsError | None = None
-    while error is None:  # a writer looks for an early refusal between two pieces
+    while error is None:  # a writer checks for an early error between pieces
         send_piece(channel, data)
         if channel.wait_readable(Deadline.after(0.01)):
             error = refusal(channel)
@@ -388,7 +378,7 @@ def test_full_disk_is_blamed_on_its_server(servers: list[LoopbackChunkServer], c
 
 
 @pytest.mark.parametrize("sent", [0, 1, 3])
-def test_writer_that_vanishes_leaves_nothing_anywhere(servers: list[LoopbackChunkServer], sent: int) -> None:
+def test_disconnected_writer_leaves_no_data(servers: list[LoopbackChunkServer], sent: int) -> None:
     handle = new_chunk_handle()
     channel = Channel.connect(servers[0].address, KEY, soon(), bulk=True)
     open_chunk(channel, servers, handle)
@@ -399,42 +389,42 @@ def test_writer_that_vanishes_leaves_nothing_anywhere(servers: list[LoopbackChun
     assert_nothing_left(servers, handle)
 
 
-def test_silent_server_is_named_by_its_neighbour_before_the_writer_gives_up(
+def test_unresponsive_server_is_named_before_the_writer_times_out(
     servers: list[LoopbackChunkServer], channel: Channel
 ) -> None:
-    silent = Listener.bind("127.0.0.1:0")  # accepts, and never greets
+    unresponsive = Listener.bind("127.0.0.1:0")  # accepts connections but never completes the handshake
     try:
         handle = new_chunk_handle()
-        patience = Deadline.after(6.0)
+        deadline = Deadline.after(6.0)
         rights = token(handle, Rights.WRITE)
-        channel.send(WriteChunk(handle, rights, (servers[1].address, silent.address)), patience)
-        received = channel.receive(patience)
+        channel.send(WriteChunk(handle, rights, (servers[1].address, unresponsive.address)), deadline)
+        received = channel.receive(deadline)
         assert isinstance(received.message, ErrorReply)
         error = received.message.error()
         assert isinstance(error, ChainBroken)
-        assert error.details["failed"] == silent.address
+        assert error.details["failed"] == unresponsive.address
     finally:
-        silent.close()
+        unresponsive.close()
     assert_nothing_left(servers, handle)
 
 
-def test_server_that_was_slow_itself_does_not_blame_the_next_one(
+def test_slow_server_does_not_blame_its_downstream(
     servers: list[LoopbackChunkServer], channel: Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    patience = soon(6.0)  # the first waits two thirds of it for the rest, and is slower than that itself
+    deadline = soon(6.0)  # the first server allows two thirds of this for downstream, but is itself slower
     publish = FileReplicaWriter.publish
 
     def published(writer: FileReplicaWriter) -> Replica:
         if writer._store is servers[0].store:
             wait_until(lambda: servers[1].store.replica(handle) is not None, soon())
-            wait_until(lambda: patience.remaining_s() < 1.8, soon())
+            wait_until(lambda: deadline.remaining_s() < 1.8, soon())
         return publish(writer)
 
     handle = new_chunk_handle()
     open_chunk(channel, servers, handle)
     send_piece(channel, b"slow")
     monkeypatch.setattr(FileReplicaWriter, "publish", published)
-    assert len(finish(channel, b"slow", patience)) == 3
+    assert len(finish(channel, b"slow", deadline)) == 3
 
 
 def test_writer_that_stalls_is_dropped(
@@ -448,17 +438,17 @@ def test_writer_that_stalls_is_dropped(
     assert_nothing_left(servers, handle)
 
 
-def test_writer_may_pause_for_longer_than_it_waits_itself(servers: list[LoopbackChunkServer], channel: Channel) -> None:
+def test_writer_may_pause_longer_than_its_own_timeout(servers: list[LoopbackChunkServer], channel: Channel) -> None:
     handle = new_chunk_handle()
     data = os.urandom(2 * BLOCK_SIZE)
     open_chunk(channel, servers, handle)
     send_piece(channel, data[:BLOCK_SIZE], deadline=Deadline.after(1.0))
-    assert not channel.wait_readable(Deadline.after(1.5))  # nobody lost patience
+    assert not channel.wait_readable(Deadline.after(1.5))  # no server has timed out
     send_piece(channel, data[BLOCK_SIZE:])
     assert len(finish(channel, data)) == 3
 
 
-def test_streams_are_bounded_and_refused_ones_are_told(
+def test_writes_beyond_the_stream_limit_are_rejected(
     servers: list[LoopbackChunkServer], channel: Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams_module, "STREAM_WAIT_S", 0.01)
@@ -475,13 +465,13 @@ def test_streams_are_bounded_and_refused_ones_are_told(
         write(other, servers, b"data", second)
 
 
-# --- damage -------------------------------------------------------------------------------------------------
+# --- corruption ---------------------------------------------------------------------------------------------
 
 
-def test_damaged_replica_is_found_on_a_readers_word_and_never_served_again(
+def test_corrupt_replica_reported_by_a_reader_is_never_served_again(
     servers: list[LoopbackChunkServer], channel: Channel
 ) -> None:
-    handle = write(channel, servers, os.urandom(5 * BLOCK_SIZE))  # a file of its own
+    handle = write(channel, servers, os.urandom(5 * BLOCK_SIZE))  # too large for a volume
     verify = VerifyReplica(handle, token(handle, Rights.READ))
     assert expect(channel.call(verify, soon()), VerifyReplicaReply).is_good
     path = servers[0].path / "chunks" / handle.hex()[:2] / handle.hex()
@@ -494,9 +484,9 @@ def test_damaged_replica_is_found_on_a_readers_word_and_never_served_again(
     assert servers[0].store.changes.batch(10).removed == (handle,)
 
 
-def test_replica_that_was_cut_off_under_way_is_taken_out(servers: list[LoopbackChunkServer], channel: Channel) -> None:
-    handle = write(channel, servers, os.urandom(5 * BLOCK_SIZE))  # a file of its own
-    read(channel, handle, 0, BLOCK_SIZE)  # now it is held open
+def test_replica_truncated_while_open_is_removed(servers: list[LoopbackChunkServer], channel: Channel) -> None:
+    handle = write(channel, servers, os.urandom(5 * BLOCK_SIZE))  # too large for a volume
+    read(channel, handle, 0, BLOCK_SIZE)  # caches the descriptor
     os.truncate(servers[0].path / "chunks" / handle.hex()[:2] / handle.hex(), BLOCK_SIZE)
     with pytest.raises(ConnectionFailed):
         read(channel, handle, 0, 5 * BLOCK_SIZE)

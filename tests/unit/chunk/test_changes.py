@@ -1,4 +1,4 @@
-"""Do the deltas for the heartbeats say the last word on each replica, until it is acknowledged?"""
+"""Tests for the replica change queue, which reports the latest state of each replica until acknowledged."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_batch_repeats_until_it_is_acknowledged() -> None:
     assert changes.batch(10).entries == ()
 
 
-def test_only_the_last_state_of_a_replica_is_told() -> None:
+def test_only_the_latest_state_of_a_replica_is_reported() -> None:
     changes = ReplicaChanges()
     changes.published(replica(1))
     changes.removed(replica(1).handle)
@@ -44,7 +44,7 @@ def test_batches_are_bounded_and_go_in_order() -> None:
     assert changes.batch(2).added == (replica(2), replica(3))
 
 
-def test_overflow_asks_for_a_full_report_instead() -> None:
+def test_overflow_triggers_a_full_report() -> None:
     changes = ReplicaChanges(changes_max=3)
     for number in range(3):
         changes.published(replica(number))
@@ -58,7 +58,7 @@ def test_overflow_asks_for_a_full_report_instead() -> None:
     assert changes.must_report()
 
 
-def test_replica_found_bad_is_told_as_corrupt_until_it_is_acknowledged_or_comes_back() -> None:
+def test_corrupt_replica_is_reported_until_acknowledged_or_replaced() -> None:
     changes = ReplicaChanges()
     for number in range(3):
         changes.found_corrupt(replica(number).handle)
@@ -71,7 +71,7 @@ def test_replica_found_bad_is_told_as_corrupt_until_it_is_acknowledged_or_comes_
     assert changes.corrupt_count == 3
 
 
-def test_suspicion_that_ended_with_a_new_copy_says_nothing_about_its_deletion() -> None:
+def test_replacing_a_suspect_replica_clears_the_corrupt_flag() -> None:
     changes = ReplicaChanges()
     changes.found_corrupt(replica(1).handle)
     changes.published(replica(1))

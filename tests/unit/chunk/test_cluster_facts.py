@@ -1,10 +1,10 @@
-"""Does a chunk server judge tokens by the cluster's time, whatever happens to its own?"""
+"""Tests that a chunk server checks token expiry against the cluster time, regardless of its own clock."""
 
 from __future__ import annotations
 
 import pytest
 
-from dfs.chunk.heartbeat import ANSWER_AGE_MAX_S, ClusterFacts
+from dfs.chunk.heartbeat import REPLY_AGE_MAX_S, ClusterFacts
 from dfs.chunk.service import ChunkService
 from dfs.errors import ChunkNotFound, TokenExpired
 from dfs.ids import ChunkHandle, new_server_id
@@ -15,17 +15,17 @@ from tests.support.doubles.memory_store import MemoryStore
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")
 HANDLE = ChunkHandle(bytes(range(16)))
-NOW_MS = 1_800_000_000_000  # by the masters
+NOW_MS = 1_800_000_000_000  # the masters' time
 LIFE_MS = 60_000
 DAY_S = 86400.0
 
 
-def answer(clock_ms: int, level: int = 1) -> HeartbeatReply:
+def heartbeat_reply(clock_ms: int, level: int = 1) -> HeartbeatReply:
     return HeartbeatReply(must_register=False, must_report=False, level=level, clock_ms=clock_ms)
 
 
 class Server:
-    """A chunk server whose own time of day is `off_s` before that of the masters."""
+    """A chunk server whose wall clock is offset by `off_s` from the masters' time."""
 
     def __init__(self, off_s: float) -> None:
         self.clock = FakeClock(wall_ms=NOW_MS + round(off_s * 1000))
@@ -39,11 +39,11 @@ class Server:
             cluster=self.cluster,
         )
 
-    def hear(self, clock_ms: int) -> None:
-        self.cluster.hear(answer(clock_ms), self.cluster.asking_s())
+    def update(self, clock_ms: int) -> None:
+        self.cluster.update(heartbeat_reply(clock_ms), self.cluster.request_time_s())
 
     def is_expired(self, expires_ms: int) -> bool:
-        """Ask for a replica that is not here with such a token."""
+        """Request a missing replica with the given token expiry, and return whether the token was rejected."""
         token = sign_token(KEY, HANDLE, Rights.READ, expires_ms)
         with pytest.raises((ChunkNotFound, TokenExpired)) as caught:
             self.service._reply(VerifyReplica(HANDLE, token))
@@ -51,9 +51,9 @@ class Server:
 
 
 @pytest.mark.parametrize("off_s", [5 * 3600.0, -5 * 3600.0, 400 * DAY_S, -400 * DAY_S])
-def test_tokens_expire_by_the_time_of_the_masters(off_s: float) -> None:
+def test_tokens_expire_by_cluster_time(off_s: float) -> None:
     server = Server(off_s)
-    server.hear(NOW_MS)
+    server.update(NOW_MS)
     assert not server.is_expired(NOW_MS + LIFE_MS)
     assert server.is_expired(NOW_MS)
     server.clock.advance(LIFE_MS / 1000)
@@ -63,18 +63,18 @@ def test_tokens_expire_by_the_time_of_the_masters(off_s: float) -> None:
     assert not server.is_expired(NOW_MS + LIFE_MS + 1000)
 
 
-def test_before_a_leader_tells_the_time_the_own_one_counts() -> None:
+def test_local_time_is_used_until_a_leader_reports_the_time() -> None:
     server = Server(0)
     for _ in range(2):
         assert not server.is_expired(NOW_MS + LIFE_MS)
         assert server.is_expired(NOW_MS)
-        server.hear(0)  # a leader of an earlier version
+        server.update(0)  # an older leader does not send the time
 
 
-def test_an_answer_that_waited_for_a_sleeping_computer_says_nothing_of_now() -> None:
+def test_time_in_a_reply_delayed_by_suspend_is_ignored() -> None:
     server = Server(0)
-    server.hear(NOW_MS)
-    asked_s = server.cluster.asking_s()
-    server.clock.advance(max(DAY_S, ANSWER_AGE_MAX_S + 1))
-    server.cluster.hear(answer(NOW_MS + 1), asked_s)
+    server.update(NOW_MS)
+    asked_s = server.cluster.request_time_s()
+    server.clock.advance(max(DAY_S, REPLY_AGE_MAX_S + 1))
+    server.cluster.update(heartbeat_reply(NOW_MS + 1), asked_s)
     assert server.is_expired(NOW_MS + LIFE_MS)

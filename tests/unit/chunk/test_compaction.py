@@ -1,4 +1,4 @@
-"""Does compaction end, and spare what is good, whatever it meets on its way?"""
+"""Tests that volume compaction terminates and preserves intact replicas under corruption and full disks."""
 
 from __future__ import annotations
 
@@ -21,43 +21,43 @@ from dfs.testing.replicas import content, flip, put, record_size, small_volumes,
 
 @pytest.fixture(autouse=True)
 def no_syncing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a sync would have kept is recorded where it matters; the disk itself is not in question."""
+    """Skip real fsyncs. Tests that depend on durability record the calls themselves."""
     monkeypatch.setattr(os, "fsync", lambda _fd: None)
     monkeypatch.setattr(os, "fdatasync", lambda _fd: None)
 
 
 def fill(store: FileStore, count: int = 12) -> list[ChunkHandle]:
-    """Store replicas of 1000 bytes; eight of them are a volume."""
+    """Store replicas of 1000 bytes; eight of them fill a volume."""
     return [put(store, os.urandom(1000)).handle for _ in range(count)]
 
 
-@pytest.mark.parametrize("place", [5, HEADER_SIZE + 5], ids=["header", "data"])
-def test_damage_in_a_volume_without_an_index_does_not_end_all_compaction(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: int
+@pytest.mark.parametrize("location", [5, HEADER_SIZE + 5], ids=["header", "data"])
+def test_corruption_in_an_unindexed_volume_does_not_block_compaction(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, location: int
 ) -> None:
-    """A full disk had no room for the index: then only the records themselves say what is in the volume."""
+    """A full disk prevented writing the index, so compaction must scan the records."""
     monkeypatch.setattr(compaction, "MOVE_SIZE", 1)
     with small_volumes(tmp_path / "a") as store:
         handles = fill(store)
         first = volumes_of(tmp_path / "a")[0]
         first.with_suffix(".idx").unlink()
-        flip(first, 6 * record_size(1000) + place)
+        flip(first, 6 * record_size(1000) + location)
         for handle in handles[:6]:
             store.delete(handle)
         store.compactor.run_once()
         assert not first.exists()
-        assert (handles[6] in store.handles()) is (place < HEADER_SIZE), "its data are as they were"
-        assert store.changes.corrupt_count == (place > HEADER_SIZE)
+        assert (handles[6] in store.handles()) is (location < HEADER_SIZE), "its data is unchanged"
+        assert store.changes.corrupt_count == (location > HEADER_SIZE)
         held = store.handles()
         assert len(content(store, handles[7])) == 1000
     with small_volumes(tmp_path / "a") as store:
         assert store.handles() == held
 
 
-def test_a_replica_that_came_back_does_not_suffer_for_its_damaged_former_life(
+def test_rereplicated_chunk_survives_compaction_of_its_corrupt_predecessor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A reader finds the damage while the volume is compacted, and the leader has the chunk copied here again."""
+    """A reader finds the corruption during compaction, and the chunk is re-replicated to this server."""
     with small_volumes(tmp_path / "a") as store:
         data = os.urandom(1000)
         handles = fill(store, 6)
@@ -67,21 +67,21 @@ def test_a_replica_that_came_back_does_not_suffer_for_its_damaged_former_life(
         flip(first, 6 * record_size(1000) + HEADER_SIZE + 5)
         for handle in handles:
             store.delete(handle)
-        damage_of = compaction.damage_of
+        record_corruption = compaction.record_corruption
 
         def healed_meanwhile(body: bytes, header: compaction.RecordHeader) -> str:
             if header.handle == damaged and store.changes.corrupt_count == 0:
                 assert not store.verify(damaged)
                 put(store, data, damaged)
-            return damage_of(body, header)
+            return record_corruption(body, header)
 
-        monkeypatch.setattr(compaction, "damage_of", healed_meanwhile)
+        monkeypatch.setattr(compaction, "record_corruption", healed_meanwhile)
         store.compactor.run_once()
         assert store.changes.corrupt_count == 1
         assert content(store, damaged) == data
 
 
-def test_a_good_copy_that_comes_while_compaction_tells_of_a_damaged_one_is_kept(
+def test_replica_arriving_while_compaction_reports_corruption_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with small_volumes(tmp_path / "a") as store:
@@ -90,14 +90,14 @@ def test_a_good_copy_that_comes_while_compaction_tells_of_a_damaged_one_is_kept(
         flip(volumes_of(tmp_path / "a")[0], HEADER_SIZE + 5)
         for handle in handles[:6]:
             store.delete(handle)
-        tell = store.compactor._on_damaged
+        report = store.compactor._on_corrupt
 
-        def heal_and_tell(*arguments: Any) -> None:
+        def heal_and_report(*arguments: Any) -> None:
             assert not store.verify(damaged)
             put(store, data, damaged)
-            tell(*arguments)
+            report(*arguments)
 
-        monkeypatch.setattr(store.compactor, "_on_damaged", heal_and_tell)
+        monkeypatch.setattr(store.compactor, "_on_corrupt", heal_and_report)
         store.compactor.run_once()
         assert store.changes.corrupt_count == 1
         assert content(store, damaged) == data
@@ -108,29 +108,29 @@ def full(*_arguments: object) -> int:
 
 
 def fill_disk(monkeypatch: pytest.MonkeyPatch, free: int = 0) -> list[int]:
-    """Let volumes grow by `free` bytes and by what the ballast gives back; return how much is left now."""
-    room, truncate, append = [free], os.truncate, os.pwritev
+    """Limit volume growth to `free` bytes plus any released ballast; return the remaining space."""
+    available, truncate, append = [free], os.truncate, os.pwritev
 
     def release(path: Path, size: int) -> None:
-        room[0] += path.stat().st_size - size
+        available[0] += path.stat().st_size - size
         truncate(path, size)
 
     def append_into_room(fd: int, buffers: list[bytes], offset: int) -> int:
-        if (size := sum(map(len, buffers))) > room[0]:
+        if (size := sum(map(len, buffers))) > available[0]:
             raise OSError(errno.ENOSPC, "no space")
-        room[0] -= size
+        available[0] -= size
         return append(fd, buffers, offset)
 
     monkeypatch.setattr(os, "truncate", release)
     monkeypatch.setattr(os, "pwritev", append_into_room)
-    return room
+    return available
 
 
 @pytest.mark.parametrize("has_ballast", [True, False])
-def test_on_a_full_disk_a_volume_goes_though_it_holds_deletions_from_another(
+def test_full_disk_compacts_a_volume_with_tombstones_for_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_ballast: bool
 ) -> None:
-    """They have to be written anew while the other stays. Without any room that one goes first, if it can."""
+    """The tombstones must be moved while their target volume exists. With no space, the target is removed first."""
     if not has_ballast:
         monkeypatch.setattr(Ballast, "restore", lambda _ballast: None)
     with small_volumes(tmp_path / "a") as store:
@@ -149,34 +149,30 @@ def test_on_a_full_disk_a_volume_goes_though_it_holds_deletions_from_another(
         assert set(store.handles()) == kept
 
 
-def test_on_a_nearly_full_disk_no_compaction_begins_that_finds_no_room_for_its_end(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A volume that is half moved has to go before all others, also before those that would make room."""
+def test_compaction_does_not_start_without_space_to_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A half-moved volume takes priority, so it would block the compactions that free space."""
     monkeypatch.setattr(compaction, "MOVE_SIZE", 1)
     with small_volumes(tmp_path / "a") as store:
-        store.compactor.run_once()  # takes the ballast
+        store.compactor.run_once()  # allocates the ballast
         handles = fill(store, 17)
         for handle in handles[:5]:
             store.delete(handle)
         before = volumes_of(tmp_path / "a")
         (disk,) = store.data_disks
-        room = fill_disk(monkeypatch, free=2 * record_size(1000))
-        monkeypatch.setattr(disk, "_probe", lambda _path: Space(10**9, room[0]))
+        available = fill_disk(monkeypatch, free=2 * record_size(1000))
+        monkeypatch.setattr(disk, "_probe", lambda _path: Space(10**9, available[0]))
         store.compactor.run_once()
         assert volumes_of(tmp_path / "a") == before
         for handle in handles[8:16]:
             store.delete(handle)
-        room[0] = 0  # others take what the deletions left
+        available[0] = 0  # another process uses up the remaining space
         store.compactor.run_once()
         assert before[1] not in volumes_of(tmp_path / "a")
         assert set(store.handles()) == {*handles[5:8], handles[16]}
 
 
-def test_a_volume_that_cannot_be_looked_at_is_not_believed_to_have_vanished(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Path.exists says no to every error, from Python 3.14 on."""
+def test_stat_error_is_not_treated_as_a_missing_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`Path.exists` returns False on any error in Python 3.14 and later."""
     monkeypatch.setattr(Path, "exists", os.path.exists)
     with small_volumes(tmp_path / "a") as store:
         handles = fill(store)
@@ -199,10 +195,8 @@ def test_a_volume_that_cannot_be_looked_at_is_not_believed_to_have_vanished(
         assert store.handles() == sorted(handles[6:])
 
 
-def test_a_deletion_that_failed_does_not_happen_later_by_compaction(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Some full file systems can neither sync nor cut off what was appended, nor is there room for an index."""
+def test_compaction_does_not_apply_a_failed_deletion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On some full file systems, the fsync, the truncation and the index write all fail."""
     with small_volumes(tmp_path / "a", fsync=True) as store:
         handles = fill(store, 10)
         with monkeypatch.context() as patch:

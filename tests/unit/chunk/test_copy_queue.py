@@ -1,17 +1,17 @@
-"""Are orders to copy carried out once, the urgent ones first, and are failures told until they are heard?"""
+"""Tests for the copy queue: deduplication, priorities, concurrency limits and failure reports."""
 
 from __future__ import annotations
 
 from dfs.chunk.replicator import (
-    COPIERS,
+    COPY_WORKERS,
     FAILURE_TEXT_MAX,
-    GENTLE_LARGE_MAX,
-    GENTLE_MAX,
     LARGE_MAX,
     LARGE_SIZE,
     LOW_WATER,
     ORDINARY_LARGE_MAX,
     ORDINARY_MAX,
+    THROTTLED_LARGE_MAX,
+    THROTTLED_MAX,
     CopyJob,
     CopyQueue,
 )
@@ -38,7 +38,7 @@ def failures(queue: CopyQueue) -> dict[int, str]:
     return {int.from_bytes(failure.handle, "big"): failure.code for failure in queue.status().failures}
 
 
-def test_urgent_orders_come_first_and_others_in_their_order() -> None:
+def test_urgent_orders_come_first_and_the_rest_are_fifo() -> None:
     queue = CopyQueue()
     queue.add([order(1), order(2), order(3, urgent=True), order(4)])
     taken = []
@@ -49,7 +49,7 @@ def test_urgent_orders_come_first_and_others_in_their_order() -> None:
     assert queue.status().copying == ()
 
 
-def test_repeated_order_is_no_second_but_brings_what_is_new() -> None:
+def test_repeated_order_updates_the_existing_job() -> None:
     queue = CopyQueue()
     queue.add([order(1), order(2)])
     queue.add([order(2, urgent=True, token=b"fresh")])
@@ -57,17 +57,17 @@ def test_repeated_order_is_no_second_but_brings_what_is_new() -> None:
     assert (job.order.token, job.is_urgent) == (b"fresh", True)
     other = take(queue)
     urgency = [other.is_urgent]
-    queue.add([order(1, urgent=True)])  # it is under way already
+    queue.add([order(1, urgent=True)])  # already running
     urgency.append(other.is_urgent)
     assert urgency == [False, True]
     assert queue.take() is None
     assert numbers(queue.status().copying) == [2, 1]
 
 
-def test_some_copiers_are_kept_for_urgent_orders() -> None:
-    assert ORDINARY_MAX < COPIERS
+def test_some_workers_are_reserved_for_urgent_orders() -> None:
+    assert ORDINARY_MAX < COPY_WORKERS
     queue = CopyQueue()
-    queue.add(map(order, range(COPIERS)))
+    queue.add(map(order, range(COPY_WORKERS)))
     for _ in range(ORDINARY_MAX):
         take(queue)
     assert queue.take() is None
@@ -75,23 +75,23 @@ def test_some_copiers_are_kept_for_urgent_orders() -> None:
     assert numbers((take(queue).order.handle,)) == [99]
 
 
-def test_few_large_copies_run_at_a_time_and_small_ones_pass_them() -> None:
-    assert LARGE_MAX < COPIERS
-    large = [order(number, length=LARGE_SIZE + 1) for number in range(COPIERS)]
+def test_large_copies_are_limited_and_small_ones_overtake_them() -> None:
+    assert LARGE_MAX < COPY_WORKERS
+    large = [order(number, length=LARGE_SIZE + 1) for number in range(COPY_WORKERS)]
     queue = CopyQueue()
     queue.add(large)
     running = [take(queue) for _ in range(ORDINARY_LARGE_MAX)]
     assert queue.take() is None
     queue.add([order(50, urgent=True, length=LARGE_SIZE + 1), order(51, urgent=True, length=LARGE_SIZE + 1)])
-    assert numbers((take(queue).order.handle,)) == [50], "a place is kept for an urgent one"
-    assert queue.take() is None, "no more than LARGE_MAX, however urgent"
+    assert numbers((take(queue).order.handle,)) == [50], "a slot is reserved for an urgent copy"
+    assert queue.take() is None, "LARGE_MAX also applies to urgent copies"
     queue.add([order(60), order(61, urgent=True, length=LARGE_SIZE)])
     assert numbers((take(queue).order.handle, take(queue).order.handle)) == [61, 60]
     queue.done(running[0])
     assert numbers((take(queue).order.handle,)) == [51]
 
 
-def test_full_queue_takes_only_urgent_orders_and_says_what_gave_way() -> None:
+def test_full_queue_admits_only_urgent_orders_and_reports_the_evicted() -> None:
     queue = CopyQueue()
     queue.add(map(order, range(COPIES_WAITING_MAX + 1)))
     queue.add([order(1000, urgent=True)])
@@ -101,7 +101,7 @@ def test_full_queue_takes_only_urgent_orders_and_says_what_gave_way() -> None:
     assert numbers((take(queue).order.handle,)) == [1000]
 
 
-def test_full_queue_of_urgent_orders_takes_no_other() -> None:
+def test_queue_full_of_urgent_orders_admits_nothing() -> None:
     queue = CopyQueue()
     queue.add(order(number, urgent=True) for number in range(COPIES_WAITING_MAX))
     queue.add([order(1000, urgent=True)])
@@ -109,7 +109,7 @@ def test_full_queue_of_urgent_orders_takes_no_other() -> None:
     assert failures(queue) == {}
 
 
-def test_failure_is_told_until_exactly_it_is_acknowledged() -> None:
+def test_failure_is_reported_until_that_failure_is_acknowledged() -> None:
     queue = CopyQueue()
     queue.add([order(1)])
     queue.done(take(queue), "disk_full", "x" * 10 * FAILURE_TEXT_MAX)
@@ -119,13 +119,13 @@ def test_failure_is_told_until_exactly_it_is_acknowledged() -> None:
     queue.add([order(1)])
     assert failures(queue) == {}, "a new order has not failed yet"
     queue.done(take(queue), "connection_failed", "no")
-    queue.acknowledge(first)  # a late word about the first failure
+    queue.acknowledge(first)  # a late acknowledgement of the first failure
     assert failures(queue) == {1: "connection_failed"}
     queue.acknowledge(queue.status().failures)
     assert failures(queue) == {}
 
 
-def test_failures_that_nobody_hears_do_not_pile_up() -> None:
+def test_unacknowledged_failures_are_bounded() -> None:
     queue = CopyQueue()
     for number in range(3 * COPIES_WAITING_MAX):
         queue.add([order(number)])
@@ -133,7 +133,7 @@ def test_failures_that_nobody_hears_do_not_pile_up() -> None:
     assert list(failures(queue)) == list(range(2 * COPIES_WAITING_MAX, 3 * COPIES_WAITING_MAX))
 
 
-def test_deleted_chunk_is_not_copied_and_its_next_order_waits_for_the_end_of_the_first() -> None:
+def test_new_order_waits_for_the_cancelled_copy_to_end() -> None:
     queue = CopyQueue()
     queue.add([order(1), order(2)])
     running = take(queue)
@@ -148,9 +148,9 @@ def test_deleted_chunk_is_not_copied_and_its_next_order_waits_for_the_end_of_the
     assert not again.is_cancelled
 
 
-def test_a_large_copy_that_is_only_being_synced_keeps_no_other_from_being_fetched() -> None:
+def test_large_copy_in_fsync_frees_its_transfer_slot() -> None:
     queue = CopyQueue()
-    queue.add(order(number, length=LARGE_SIZE + 1) for number in range(COPIERS))
+    queue.add(order(number, length=LARGE_SIZE + 1) for number in range(COPY_WORKERS))
     running = [take(queue) for _ in range(ORDINARY_LARGE_MAX)]
     assert queue.take() is None
     queue.fetched(running[0])
@@ -158,27 +158,27 @@ def test_a_large_copy_that_is_only_being_synced_keeps_no_other_from_being_fetche
     assert queue.take() is None
 
 
-def test_the_end_of_a_copy_is_told_when_few_orders_wait_and_not_before() -> None:
-    told: list[str] = []
+def test_low_water_callback_fires_only_below_the_threshold() -> None:
+    calls: list[str] = []
     queue = CopyQueue()
-    queue.when_low(lambda: told.append("low"))
+    queue.when_low(lambda: calls.append("low"))
     queue.add(map(order, range(LOW_WATER + 1)))
     queue.done(take(queue))
-    assert told == [], "as many as LOW_WATER wait"
+    assert calls == [], "LOW_WATER orders are still queued"
     queue.done(take(queue))
     queue.done(take(queue), "connection_failed", "no")
-    assert told == ["low", "low"]
+    assert calls == ["low", "low"]
 
 
-def test_while_clients_are_served_few_ordinary_copies_run_and_urgent_ones_as_ever() -> None:
+def test_client_load_limits_only_non_urgent_copies() -> None:
     serving = [True]
     queue = CopyQueue(lambda: serving[0])
-    queue.add(order(number, length=LARGE_SIZE + 1) for number in range(COPIERS))
-    for _ in range(GENTLE_LARGE_MAX):
+    queue.add(order(number, length=LARGE_SIZE + 1) for number in range(COPY_WORKERS))
+    for _ in range(THROTTLED_LARGE_MAX):
         take(queue)
     assert queue.take() is None
-    queue.add(order(50 + number) for number in range(COPIERS))
-    for _ in range(GENTLE_MAX - GENTLE_LARGE_MAX):
+    queue.add(order(50 + number) for number in range(COPY_WORKERS))
+    for _ in range(THROTTLED_MAX - THROTTLED_LARGE_MAX):
         take(queue)
     assert queue.take() is None
     queue.add(order(90 + number, urgent=True) for number in range(ORDINARY_MAX))

@@ -1,4 +1,4 @@
-"""Does a chunk server start only when it can, and stop when it is told?"""
+"""Tests for chunk server startup, restart and shutdown."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from dfs.net.sockets import LateAddresses
 
 @pytest.fixture
 def config(tmp_path: Path) -> ClusterConfig:
-    """A cluster whose one chunk server has a free port, and whose master is not there."""
+    """Return a configuration with one chunk server on a free port and an unreachable master."""
     make_secret(tmp_path / "secret")
     server, master = (f"127.0.0.1:{port}" for port in free_ports(2))
     return ClusterConfig(
@@ -48,7 +48,7 @@ def config(tmp_path: Path) -> ClusterConfig:
 
 
 def connected(address: str, key: ClusterKey, deadline: Deadline) -> Channel:
-    """Connect to a chunk server that is about to listen."""
+    """Connect to a chunk server, retrying until it listens."""
     while True:
         try:
             return Channel.connect(address, key, deadline)
@@ -56,7 +56,7 @@ def connected(address: str, key: ClusterKey, deadline: Deadline) -> Channel:
             deadline.check("waiting for a chunk server to listen")
 
 
-def test_chunk_server_answers_until_it_is_stopped_even_without_a_master(config: ClusterConfig) -> None:
+def test_server_serves_without_a_master_until_stopped(config: ClusterConfig) -> None:
     server = config.chunk_server("c1")
     key = ClusterKey.load(config.secret_file, config.name)
     stop = threading.Event()
@@ -76,10 +76,10 @@ def test_chunk_server_answers_until_it_is_stopped_even_without_a_master(config: 
         Channel.connect(server.address, key, Deadline.after(5))
 
 
-def test_start_whose_address_is_missing_waits_for_it_until_it_is_told_to_stop(
+def test_startup_waits_for_a_missing_address_until_stopped(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(daemon, "configure", lambda *_arguments: None)  # the log of the test run stays as it is
+    monkeypatch.setattr(daemon, "configure", lambda *_arguments: None)  # keep pytest's logging setup
     looks: list[bool] = []
 
     def look(late: LateAddresses) -> bool:
@@ -97,11 +97,11 @@ def test_start_whose_address_is_missing_waits_for_it_until_it_is_told_to_stop(
     assert looks == [False]
 
 
-def test_server_whose_disk_comes_late_begins_anew_and_takes_it_in(
+def test_server_restarts_to_use_a_late_mounted_disk(
     config: ClusterConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(daemon, "configure", lambda *_arguments: None)  # the log of the test run stays as it is
-    monkeypatch.setattr(disk_watch, "LIFE_MIN_S", 0.0)
+    monkeypatch.setattr(daemon, "configure", lambda *_arguments: None)  # keep pytest's logging setup
+    monkeypatch.setattr(disk_watch, "UPTIME_MIN_S", 0.0)
     server = replace(config.chunk_server("c1"), data_dirs=(tmp_path / "c1", tmp_path / "late"))
     config = replace(config, chunk_servers=(server,))
     FileStore(server.data_dirs, config.name, disk_reserve=0).close()
@@ -112,15 +112,15 @@ def test_server_whose_disk_comes_late_begins_anew_and_takes_it_in(
         (tmp_path / "unmounted").rename(tmp_path / "late")
         return DiskWatch(disks, on_return=on_return)
 
-    lives = list[int]()
+    restarts = list[int]()
     monkeypatch.setattr(daemon, "DiskWatch", mount)
-    monkeypatch.setattr(daemon, "begin_anew", lambda: lives.append(1))
+    monkeypatch.setattr(daemon, "begin_anew", lambda: restarts.append(1))
     run(config, "c1")
-    assert lives == [1]
+    assert restarts == [1]
 
 
-def test_start_without_its_secret_or_section_is_refused(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(daemon, "configure", lambda *_arguments: None)  # the log of the test run stays as it is
+def test_startup_fails_without_secret_or_config_section(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(daemon, "configure", lambda *_arguments: None)  # keep pytest's logging setup
     config.secret_file.unlink()
     with pytest.raises(ConfigError, match="secret"):
         run(config, "c1")
@@ -129,7 +129,7 @@ def test_start_without_its_secret_or_section_is_refused(config: ClusterConfig, m
 
 
 @pytest.mark.parametrize("is_open", [True, False])
-def test_the_local_door_is_open_where_the_configuration_says_so(config: ClusterConfig, is_open: bool) -> None:
+def test_local_socket_follows_the_configuration(config: ClusterConfig, is_open: bool) -> None:
     config = replace(config, local_reads=is_open)
     server = config.chunk_server("c1")
     key = ClusterKey.load(config.secret_file, config.name)

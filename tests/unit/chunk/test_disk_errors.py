@@ -1,4 +1,4 @@
-"""Is a disk taken out by an error at whichever step it comes, and does the rest of the server go on?"""
+"""Tests that an I/O error at any step fails the affected disk while the other disks keep serving."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ Break = Callable[[str, int], None]
 
 
 class TwoDisks:
-    """A store on two disks, one replica on each; the next one goes to the first."""
+    """A store with two disks and one replica on each. The next replica goes to the first disk."""
 
-    def __init__(self, folder: Path) -> None:
-        self.first, self.second = self.paths = [folder / "a", folder / "b"]
+    def __init__(self, directory: Path) -> None:
+        self.first, self.second = self.paths = [directory / "a", directory / "b"]
         self.free = {"a": 2_000_000_000, "b": 1_000_000_000}
         self.store = self.open()
         self.lost = put(self.store).handle
@@ -52,8 +52,8 @@ class TwoDisks:
             volume_chunk_max=0,  # volumes have their own tests
         )
 
-    def check_first_is_out(self) -> None:
-        """The first disk's replica is told as gone, the second's is served, and new ones are taken there."""
+    def check_first_has_failed(self) -> None:
+        """Assert that the first disk's replica is reported removed and the second disk serves reads and writes."""
         assert [disk.state for disk in self.store.disks()] == ["failed", "ok"]
         assert self.lost in self.store.changes.batch(100).removed
         assert self.lost not in self.store.handles()
@@ -70,14 +70,14 @@ def disks(tmp_path: Path) -> Iterator[TwoDisks]:
 
 @pytest.fixture
 def breaks(disks: TwoDisks, monkeypatch: pytest.MonkeyPatch) -> Break:
-    """Return a function that makes a system call fail on the first disk, and on that one only."""
+    """Return a function that makes a system call fail on the first disk only."""
 
     def is_on_first(argument: object) -> bool:
         try:
-            place = str(Path(f"/proc/self/fd/{argument}").readlink()) if isinstance(argument, int) else str(argument)
+            location = str(Path(f"/proc/self/fd/{argument}").readlink()) if isinstance(argument, int) else str(argument)
         except OSError:
             return False
-        return place.startswith(str(disks.first))
+        return location.startswith(str(disks.first))
 
     def break_call(name: str, number: int) -> None:
         owner: Any = Path if name in ("rename", "unlink") else os
@@ -95,7 +95,7 @@ def breaks(disks: TwoDisks, monkeypatch: pytest.MonkeyPatch) -> Break:
 
 @ERRORS
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync", "rename", "fsync"])
-def test_error_while_a_replica_is_written_takes_its_disk_out_and_leaves_nothing_of_it(
+def test_write_error_fails_the_disk_and_discards_the_replica(
     disks: TwoDisks, breaks: Break, call: str, number: int
 ) -> None:
     breaks(call, number)
@@ -104,27 +104,27 @@ def test_error_while_a_replica_is_written_takes_its_disk_out_and_leaves_nothing_
         put(disks.store, DATA, handle)
     assert not path_of(disks.first, handle).exists()
     assert list((disks.first / "tmp").iterdir()) == []
-    disks.check_first_is_out()
+    disks.check_first_has_failed()
 
 
 @pytest.mark.parametrize("number", [errno.EROFS, errno.ENODEV], ids=errno.errorcode.get)
-def test_error_while_a_replica_is_read_takes_its_disk_out(disks: TwoDisks, breaks: Break, number: int) -> None:
-    breaks("pread", number)  # of the tail
+def test_read_error_fails_the_disk(disks: TwoDisks, breaks: Break, number: int) -> None:
+    breaks("pread", number)  # reads the footer
     with pytest.raises(DiskFailed):
         disks.store.open(disks.lost)
-    disks.check_first_is_out()
+    disks.check_first_has_failed()
 
 
 @pytest.mark.parametrize("has_sendfile", [True, False])
-def test_replica_that_cannot_be_read_while_it_is_sent_is_told_as_damaged(
+def test_read_error_while_sending_reports_the_replica_corrupt(
     disks: TwoDisks, breaks: Break, has_sendfile: bool
 ) -> None:
-    content(disks.store, disks.lost)  # from now on its descriptor is open
+    content(disks.store, disks.lost)  # caches the descriptor
 
     def fail(number: int, *_arguments: object) -> int:
         raise OSError(number, os.strerror(number))
 
-    patch = pytest.MonkeyPatch()  # undone before the other disk is looked at
+    patch = pytest.MonkeyPatch()  # undone before the other disk is checked
     patch.setattr(os, "sendfile", partial(fail, errno.EIO if has_sendfile else errno.EINVAL))
     if not has_sendfile:
         patch.setattr(os, "pread", partial(fail, errno.EIO))
@@ -154,27 +154,27 @@ def test_replica_that_cannot_be_read_while_it_is_sent_is_told_as_damaged(
     assert disks.store.handles() == [disks.kept]
 
 
-def test_vanished_directory_is_named_as_the_reason_whoever_meets_it_first(disks: TwoDisks) -> None:
+def test_vanished_directory_is_always_the_reported_reason(disks: TwoDisks) -> None:
     disks.first.rename(disks.first.with_name("elsewhere"))
     with pytest.raises(DiskFailed):
         put(disks.store)
     assert "vanished" in disks.store.disks()[0].reason
-    disks.check_first_is_out()
+    disks.check_first_has_failed()
 
 
-def test_failed_disk_comes_back_with_a_restart_only(disks: TwoDisks) -> None:
+def test_failed_disk_recovers_only_after_a_restart(disks: TwoDisks) -> None:
     elsewhere = disks.first.with_name("elsewhere")
-    disks.first.rename(elsewhere)  # somebody unmounts it
-    disks.check_first_is_out()
-    elsewhere.rename(disks.first)  # and mounts it again
-    disks.check_first_is_out()
+    disks.first.rename(elsewhere)  # simulate an unmount
+    disks.check_first_has_failed()
+    elsewhere.rename(disks.first)  # and a remount
+    disks.check_first_has_failed()
     disks.store.close()
     disks.store = disks.open()
     assert [disk.state for disk in disks.store.disks()] == ["ok", "ok"]
     assert {disks.lost, disks.kept} <= set(disks.store.handles())
 
 
-def test_disk_that_cannot_be_read_at_start_is_out_and_the_others_serve(disks: TwoDisks, breaks: Break) -> None:
+def test_disk_unreadable_at_startup_fails_and_the_others_serve(disks: TwoDisks, breaks: Break) -> None:
     disks.store.close()
     breaks("scandir", errno.EIO)
     disks.store = disks.open()

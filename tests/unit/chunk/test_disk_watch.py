@@ -1,4 +1,4 @@
-"""Is a disk's latency measured by what it does to a writer, and is a disk that breaks in silence found?"""
+"""Tests for disk monitoring: write latency probes, failure detection on idle disks and remounted disks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dfs.chunk import disk_watch as disk_watch_module
-from dfs.chunk.disk_watch import LIFE_MIN_S, PROBE_EVERY_S, PROBES_KEPT, TIDY_EVERY, DiskWatch
+from dfs.chunk.disk_watch import CLEANUP_EVERY, PROBE_EVERY_S, PROBES_KEPT, UPTIME_MIN_S, DiskWatch
 from dfs.chunk.identity import IDENTITY_FILE, MOVED_FILE
 from dfs.chunk.store import FileStore
 from dfs.testing.clock import FakeClock
@@ -20,7 +20,7 @@ from dfs.testing.replicas import put
 
 
 class SlowSync:
-    """A fdatasync that takes a scripted time of a fake clock, or fails."""
+    """An fdatasync that advances a fake clock by a scripted duration, or fails."""
 
     def __init__(self, clock: FakeClock) -> None:
         self.clock = clock
@@ -58,8 +58,8 @@ def watch(store: FileStore, clock: FakeClock) -> DiskWatch:
     return DiskWatch(store.data_disks, clock=clock)
 
 
-def test_median_of_the_slowest_disk_counts_and_one_hiccup_does_not(watch: DiskWatch, sync: SlowSync) -> None:
-    assert watch.wait_ms() == 0, "nothing is known yet"
+def test_latency_is_the_median_of_the_slowest_disk(watch: DiskWatch, sync: SlowSync) -> None:
+    assert watch.wait_ms() == 0, "no probe has run yet"
     for lasts_s in (0.010, 3.0, 0.012):
         sync.lasts_s = lasts_s
         watch.run_once()
@@ -76,9 +76,7 @@ def test_probe_leaves_nothing_behind(watch: DiskWatch, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
-def test_disk_that_broke_while_nobody_wrote_is_taken_out(
-    store: FileStore, watch: DiskWatch, sync: SlowSync, number: int
-) -> None:
+def test_probe_fails_a_broken_idle_disk(store: FileStore, watch: DiskWatch, sync: SlowSync, number: int) -> None:
     handles = [put(store).handle for _ in range(4)]
     sync.errno = number
     watch.run_once()
@@ -88,15 +86,13 @@ def test_disk_that_broke_while_nobody_wrote_is_taken_out(
     assert watch.wait_ms() == 0, "a failed disk is not slow"
 
 
-def test_full_disk_is_no_failure(store: FileStore, watch: DiskWatch, sync: SlowSync) -> None:
+def test_full_disk_is_not_marked_failed(store: FileStore, watch: DiskWatch, sync: SlowSync) -> None:
     sync.errno = errno.ENOSPC
     watch.run_once()
     assert [disk.state for disk in store.disks()] == ["full", "full"]
 
 
-def test_disk_that_was_not_mounted_and_comes_later_is_noticed_but_not_each_time_it_flaps(
-    tmp_path: Path, sync: SlowSync, clock: FakeClock
-) -> None:
+def test_late_mount_is_detected_but_flapping_is_ignored(tmp_path: Path, sync: SlowSync, clock: FakeClock) -> None:
     disks, unmounted, returns = [tmp_path / "a", tmp_path / "b"], tmp_path / "b-elsewhere", list[str]()
     FileStore(disks, "test", disk_reserve=0, fsync=False).close()
     disks[1].rename(unmounted)
@@ -105,8 +101,8 @@ def test_disk_that_was_not_mounted_and_comes_later_is_noticed_but_not_each_time_
     watch.run_once()
     unmounted.rename(disks[1])
     watch.run_once()
-    assert not returns, "this server has just begun"
-    clock.advance(LIFE_MIN_S)
+    assert not returns, "the server has only just started"
+    clock.advance(UPTIME_MIN_S)
     watch.run_once()
     watch.run_once()
     assert returns == ["b"]
@@ -116,25 +112,23 @@ def test_disk_that_was_not_mounted_and_comes_later_is_noticed_but_not_each_time_
 def one_disk_away(
     disks: list[Path], elsewhere: Path, clock: FakeClock, on_return: Callable[[], None]
 ) -> tuple[FileStore, DiskWatch]:
-    """Return a store and its watch, which has noticed that the second disk has gone."""
+    """Return a store and its monitor, which has detected that the second disk is missing."""
     store = FileStore(disks, "test", disk_reserve=0, fsync=False)
     watch = DiskWatch(store.data_disks, clock=clock, on_return=on_return)
     disks[1].rename(elsewhere)
-    store.disks()  # notices it
-    clock.advance(LIFE_MIN_S)
+    store.disks()  # detects the missing disk
+    clock.advance(UPTIME_MIN_S)
     watch.run_once()
     return store, watch
 
 
-def test_a_disk_is_not_taken_in_that_would_keep_the_whole_server_from_starting(
-    tmp_path: Path, sync: SlowSync, clock: FakeClock
-) -> None:
-    """Its place was taken by a copy, by which an operator wants to save what is on it."""
+def test_returned_disk_that_would_block_startup_is_ignored(tmp_path: Path, sync: SlowSync, clock: FakeClock) -> None:
+    """An operator has replaced the directory with a copy to rescue its data."""
     disks, returns = [tmp_path / "a", tmp_path / "b"], list[str]()
     store, watch = one_disk_away(disks, tmp_path / "broken", clock, lambda: returns.append("b"))
     shutil.copytree(tmp_path / "broken", disks[1])
     watch.run_once()
-    assert not returns, "the other disk serves on"
+    assert not returns, "the other disk keeps serving"
     (disks[1] / MOVED_FILE).touch()
     watch.run_once()
     assert returns == ["b"]
@@ -143,7 +137,7 @@ def test_a_disk_is_not_taken_in_that_would_keep_the_whole_server_from_starting(
 
 
 @pytest.mark.parametrize("is_foreign", [True, False], ids=["of another server", "damaged"])
-def test_a_disk_that_is_not_the_one_that_was_away_is_not_taken_in(
+def test_different_disk_at_the_same_path_is_ignored(
     tmp_path: Path, sync: SlowSync, clock: FakeClock, is_foreign: bool
 ) -> None:
     disks = [tmp_path / "a", tmp_path / "b"]
@@ -156,15 +150,15 @@ def test_a_disk_that_is_not_the_one_that_was_away_is_not_taken_in(
     store.close()
 
 
-def test_disk_that_failed_where_it_is_is_not_awaited(store: FileStore, clock: FakeClock, sync: SlowSync) -> None:
+def test_failed_disk_that_stays_mounted_causes_no_restart(store: FileStore, clock: FakeClock, sync: SlowSync) -> None:
     watch = DiskWatch(store.data_disks, clock=clock, on_return=lambda: pytest.fail("it was never away"))
     sync.errno = errno.EIO
     watch.run_once()
-    clock.advance(LIFE_MIN_S)
+    clock.advance(UPTIME_MIN_S)
     watch.run_once()
 
 
-def test_write_that_hangs_is_seen_before_it_ends(
+def test_hung_probe_is_reported_before_it_returns(
     watch: DiskWatch, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[int] = []
@@ -179,29 +173,29 @@ def test_write_that_hangs_is_seen_before_it_ends(
     assert seen[:3] == [0, 10_000, 15_000]
 
 
-def test_quarantines_are_tidied_now_and_then(
+def test_quarantines_are_cleaned_up_periodically(
     store: FileStore, watch: DiskWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tidied: list[Path] = []
-    monkeypatch.setattr("dfs.chunk.disk.Disk.tidy_quarantine", lambda disk: tidied.append(disk.path))
-    for _ in range(TIDY_EVERY + 1):
+    cleaned: list[Path] = []
+    monkeypatch.setattr("dfs.chunk.disk.Disk.clean_quarantine", lambda disk: cleaned.append(disk.path))
+    for _ in range(CLEANUP_EVERY + 1):
         watch.run_once()
-    assert len(tidied) == 2 * 2
+    assert len(cleaned) == 2 * 2
 
 
-def test_thread_survives_a_bug_and_ends_when_told(
+def test_thread_survives_an_exception_and_stops_on_request(
     watch: DiskWatch, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(disk_watch_module, "PROBE_EVERY_S", 0.001)
     stop, rounds = threading.Event(), []
 
-    def stumble() -> None:
+    def raise_bug() -> None:
         rounds.append(1)
         if len(rounds) > 2:
             stop.set()
         raise ZeroDivisionError
 
-    monkeypatch.setattr(watch, "run_once", stumble)
+    monkeypatch.setattr(watch, "run_once", raise_bug)
     watch.run(stop)
     assert len(rounds) == 3
     assert "disk_watch_failed" in [record.message for record in caplog.records]

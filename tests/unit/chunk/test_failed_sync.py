@@ -1,15 +1,15 @@
-"""Is what a process could not sync believed by the next one, which finds it in memory as if it were on the disk?
+"""Tests that a restarted server does not trust page cache data whose fsync failed.
 
-The kernel's rule is played: after a failed sync the pages are clean, and the next sync says 0 without them.
+The tests simulate Linux: a failed fsync marks the pages clean, and the next fsync succeeds without writing them.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-import threading
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -26,34 +26,35 @@ from dfs.ids import ChunkHandle
 from dfs.net.messages import AppendRecords, CreateTail, FenceTail, FenceTailReply, PublishTail
 from dfs.net.parts import RecordGroup
 from dfs.testing.replicas import put
+from tests.support.doubles.raced_lock import RacedLock
 
 HANDLE = ChunkHandle(bytes(range(16)))
 RECORDS = (os.urandom(300_000), os.urandom(100_000))
 
 
 class KilledError(BaseException):
-    """The process ends here: nothing catches it."""
+    """Simulates the death of the process; the code under test does not catch it."""
 
 
 class Kernel:
-    """Remembers which ranges of a file are dirty, and which are clean but not on the disk."""
+    """Tracks which ranges of each file are dirty, and which are clean but not on disk."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
-        self.fails_with: BaseException | None = None  # at the next sync of a file, once
+        self.fails_with: BaseException | None = None  # raised once, by the next fdatasync
         self.lost: dict[int, list[tuple[int, int]]] = defaultdict(list)
         self._dirty: dict[int, list[tuple[int, int]]] = defaultdict(list)
         for name in ("pwrite", "pwritev"):
-            patch.setattr(os, name, self._noting(getattr(os, name)))
+            patch.setattr(os, name, self._recording(getattr(os, name)))
         self._sync = os.fdatasync
         patch.setattr(os, "fdatasync", self.fdatasync)
 
-    def _noting(self, write: Callable[..., int]) -> Callable[..., int]:
-        def noted(fd: int, data: Any, offset: int) -> int:
+    def _recording(self, write: Callable[..., int]) -> Callable[..., int]:
+        def recorded(fd: int, data: Any, offset: int) -> int:
             count, inode = write(fd, data, offset), os.fstat(fd).st_ino
             self._dirty[inode].append((offset, offset + count))
             return count
 
-        return noted
+        return recorded
 
     def fdatasync(self, fd: int) -> None:
         inode = os.fstat(fd).st_ino
@@ -66,9 +67,9 @@ class Kernel:
         for start, end in synced:
             self.lost[inode] = [piece for lost in self.lost[inode] for piece in _without(lost, start, end)]
 
-    def lose_power(self, folder: Path) -> None:
-        """Leave zeros where the disk has never got the bytes."""
-        for path in folder.rglob("*"):
+    def lose_power(self, directory: Path) -> None:
+        """Zero the ranges that never reached the disk."""
+        for path in directory.rglob("*"):
             if path.is_file() and self.lost.get(path.stat().st_ino):
                 with path.open("r+b") as file:
                     size = file.seek(0, os.SEEK_END)
@@ -88,22 +89,22 @@ def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
 
 
 FAILURES = pytest.mark.parametrize(
-    "failure", [OSError(errno.EIO, "Input/output error"), KilledError()], ids=["error", "killed before it heard"]
+    "failure", [OSError(errno.EIO, "Input/output error"), KilledError()], ids=["error", "killed during fsync"]
 )
 
 
-def store_on(folder: Path, *, volume_size: int = VOLUME_SIZE, volume_chunk_max: int = VOLUME_CHUNK_MAX) -> FileStore:
-    return FileStore([folder], "test", disk_reserve=0, volume_size=volume_size, volume_chunk_max=volume_chunk_max)
+def store_on(directory: Path, *, volume_size: int = VOLUME_SIZE, volume_chunk_max: int = VOLUME_CHUNK_MAX) -> FileStore:
+    return FileStore([directory], "test", disk_reserve=0, volume_size=volume_size, volume_chunk_max=volume_chunk_max)
 
 
-def let_go(store: FileStore) -> None:
-    """End as a killed process does: the locks are free, nothing else is done."""
+def simulate_kill(store: FileStore) -> None:
+    """Simulate a killed process: release the locks without any other cleanup."""
     for disk in store.data_disks:
         disk.release()
 
 
-def tails_on(folder: Path) -> tuple[FileStore, TailService]:
-    store = store_on(folder, volume_chunk_max=0)
+def tails_on(directory: Path) -> tuple[FileStore, TailService]:
+    store = store_on(directory, volume_chunk_max=0)
     return store, TailService(store.data_disks, store, cast(PeerConnections, None), lambda *_: None)
 
 
@@ -114,7 +115,7 @@ def append(tails: TailService, number: int) -> None:
 
 
 @FAILURES
-def test_a_round_that_was_never_synced_is_not_published_from_memory(
+def test_unsynced_round_is_not_published_from_the_page_cache(
     tmp_path: Path, kernel: Kernel, failure: BaseException
 ) -> None:
     store, tails = tails_on(tmp_path)
@@ -123,11 +124,11 @@ def test_a_round_that_was_never_synced_is_not_published_from_memory(
     kernel.fails_with = failure
     with pytest.raises((TailClosed, KilledError)):
         append(tails, 1)
-    let_go(store)
+    simulate_kill(store)
     store, tails = tails_on(tmp_path)
     fenced = cast(FenceTailReply, tails.reply(FenceTail(HANDLE, b""), b"")[0])
     assert fenced.length == len(RECORDS[0]) + (len(RECORDS[1]) if isinstance(failure, KilledError) else 0)
-    assert not any(kernel.lost.values()) or isinstance(failure, OSError), "masters rely on this length from here on"
+    assert not any(kernel.lost.values()) or isinstance(failure, OSError), "the masters now rely on this length"
     tails.reply(PublishTail(HANDLE, b"", fenced.length), b"")
     kernel.lose_power(tmp_path)
     assert store.verify(HANDLE)
@@ -135,8 +136,8 @@ def test_a_round_that_was_never_synced_is_not_published_from_memory(
 
 
 @FAILURES
-@pytest.mark.parametrize("volume_size", [10**6, 1000], ids=["present volume", "full volume"])
-def test_a_record_that_was_never_synced_is_not_held_from_memory(
+@pytest.mark.parametrize("volume_size", [10**6, 1000], ids=["active volume", "full volume"])
+def test_unsynced_record_is_not_trusted_from_the_page_cache(
     tmp_path: Path, kernel: Kernel, failure: BaseException, volume_size: int
 ) -> None:
     store = store_on(tmp_path, volume_size=volume_size)
@@ -144,7 +145,7 @@ def test_a_record_that_was_never_synced_is_not_held_from_memory(
     kernel.fails_with = failure
     with pytest.raises((DiskFailed, KilledError)):
         put(store, b"second" * 100)
-    let_go(store)
+    simulate_kill(store)
     store = store_on(tmp_path, volume_size=volume_size)
     assert len(store.handles()) == (2 if isinstance(failure, KilledError) else 1)
     kernel.lose_power(tmp_path)
@@ -152,25 +153,25 @@ def test_a_record_that_was_never_synced_is_not_held_from_memory(
     store.close()
 
 
-def test_a_tail_is_not_written_anew_while_it_becomes_a_replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One leader fences, another one publishes: the journal must not come back behind the replica."""
+def test_tail_is_not_rewritten_while_it_is_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One leader fences while another publishes. The journal must not be rewritten after the replica's trailer."""
     store, tails = tails_on(tmp_path)
     tails.reply(CreateTail(HANDLE, b"", (), 0, 1 << 22, 1 << 20, (), is_head=True), b"")
     append(tails, 0)
-    let_go(store)
+    simulate_kill(store)
     store, tails = tails_on(tmp_path)
-    publisher = threading.Thread(target=tails.reply, args=(PublishTail(HANDLE, b"", len(RECORDS[0])), b""))
+    publish = partial(tails.reply, PublishTail(HANDLE, b"", len(RECORDS[0])), b"")
+    publishing = RacedLock(tails, "_publishing")
     make_durable = TailLog.make_durable
 
     def interrupted(found: TailLog) -> None:
-        if publisher.ident is None:
-            publisher.start()
-            publisher.join(0.5)  # it would be through by then
+        monkeypatch.setattr(TailLog, "make_durable", make_durable)
+        publishing.race(publish)
         make_durable(found)
 
     monkeypatch.setattr(TailLog, "make_durable", interrupted)
     fenced = cast(FenceTailReply, tails.reply(FenceTail(HANDLE, b""), b"")[0])
-    publisher.join(20)
+    publishing.join()
     assert fenced.length == len(RECORDS[0])
     assert store.verify(HANDLE)
     store.close()

@@ -1,4 +1,4 @@
-"""Does a FileStore survive what disks, crashes and operators do to it?"""
+"""Tests for FileStore with plain replica files: crashes, corruption, disk failures and operator mistakes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SHORT_ID = b'{"format":1,"cluster":"test","server_id":"ab","data_dirs":[]}'
 
 @pytest.fixture(autouse=True)
 def no_syncing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Power cuts are not in question here; the tests are many."""
+    """Skip fsync for speed; durability is not under test."""
     monkeypatch.setattr(os, "fsync", lambda _fd: None)
 
 
@@ -66,7 +66,7 @@ def test_restart_finds_all_replicas_and_the_same_server_id(tmp_path: Path) -> No
         assert len(store.changes) == 0
 
 
-def test_start_reads_the_ends_of_files_and_no_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_reads_only_footers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path / "a") as store:
         for _ in range(3):
             put(store, bytes(2_000_000))
@@ -79,10 +79,10 @@ def test_start_reads_the_ends_of_files_and_no_data(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(os, "pread", counted)
     with opened(tmp_path / "a") as store:
         assert len(store.handles()) == 3
-    assert sum(read) < 3 * 1000, "list and trailer, a few hundred bytes each"
+    assert sum(read) < 3 * 1000, "only the checksum list and trailer of each file"
 
 
-def test_kill_while_writing_leaves_only_a_temporary_that_the_next_start_removes(tmp_path: Path) -> None:
+def test_startup_removes_the_temporary_file_of_a_killed_write(tmp_path: Path) -> None:
     with opened(tmp_path / "a") as store:
         writer = store.create(new_chunk_handle())
         writer.write(memoryview(DATA), block_checksums(DATA))
@@ -92,9 +92,7 @@ def test_kill_while_writing_leaves_only_a_temporary_that_the_next_start_removes(
         assert store.handles() == []
 
 
-def test_replica_is_synced_before_it_gets_its_name_and_its_folder_after(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_is_fsynced_before_rename_and_directory_after(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[str] = []
     rename = Path.rename
 
@@ -114,7 +112,7 @@ def test_replica_is_synced_before_it_gets_its_name_and_its_folder_after(
 
 
 @pytest.mark.parametrize("kept", [0, 1, 43, 44, 45, BLOCK_SIZE, len(DATA), len(DATA) + 12, len(DATA) + 55])
-def test_file_that_was_cut_off_is_quarantined_at_start(tmp_path: Path, kept: int) -> None:
+def test_truncated_file_is_quarantined_at_startup(tmp_path: Path, kept: int) -> None:
     with opened(tmp_path / "a") as store:
         good, bad = put(store).handle, put(store).handle
     os.truncate(path_of(tmp_path / "a", bad), kept)
@@ -150,7 +148,7 @@ def test_flipped_bit_in_the_data_is_found_by_verify_and_never_served_again(tmp_p
         assert store.handles() == []
 
 
-def test_damage_of_a_trailer_while_running_is_found_when_the_replica_is_opened(tmp_path: Path) -> None:
+def test_trailer_corrupted_at_runtime_is_detected_on_open(tmp_path: Path) -> None:
     with opened(tmp_path / "a") as store:
         bad = put(store).handle
         flip(path_of(tmp_path / "a", bad), file_size(len(DATA)) - 3)
@@ -160,7 +158,7 @@ def test_damage_of_a_trailer_while_running_is_found_when_the_replica_is_opened(t
         assert store.handles() == []
 
 
-def test_replica_under_anothers_name_and_foreign_files_are_quarantined(tmp_path: Path) -> None:
+def test_misnamed_and_unrecognized_files_are_quarantined(tmp_path: Path) -> None:
     with opened(tmp_path / "a") as store:
         good = put(store).handle
     other = new_chunk_handle()
@@ -176,7 +174,7 @@ def test_replica_under_anothers_name_and_foreign_files_are_quarantined(tmp_path:
         )
 
 
-def test_quarantine_is_bounded_and_the_oldest_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quarantine_is_bounded_and_evicts_the_oldest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quarantine_module, "QUARANTINE_FILES_MAX", 3)
     with opened(tmp_path / "a") as store:
         handles = [put(store).handle for _ in range(5)]
@@ -215,7 +213,7 @@ def test_few_descriptors_serve_many_replicas(tmp_path: Path) -> None:
         with store.open(replicas[0][0].handle) as first:
             for replica, data in replicas * 2:
                 assert content(store, replica.handle) == data
-            assert os.pread(first.fd, 50, 0) == replicas[0][1]  # evicted, and still open for its reader
+            assert os.pread(first.fd, 50, 0) == replicas[0][1]  # evicted, but still open for its reader
         kept = [link for link in Path("/proc/self/fd").iterdir() if str(tmp_path / "a" / "chunks") in target(link)]
         assert len(kept) <= 2
 
@@ -239,7 +237,7 @@ def test_reserve_is_kept_and_a_full_disk_refuses(tmp_path: Path) -> None:
         assert list((tmp_path / "a" / "tmp").iterdir()) == []
 
 
-def test_disk_that_fills_while_a_chunk_comes_in_keeps_nothing_of_it(tmp_path: Path) -> None:
+def test_disk_filling_mid_write_discards_the_chunk(tmp_path: Path) -> None:
     free = [10**6]
     with opened(tmp_path / "a", reserve=1000, probe=lambda _: Space(10**6, free[0])) as store:
         writer = store.create(new_chunk_handle())
@@ -251,7 +249,7 @@ def test_disk_that_fills_while_a_chunk_comes_in_keeps_nothing_of_it(tmp_path: Pa
         assert list((tmp_path / "a" / "tmp").iterdir()) == []
 
 
-def test_new_replicas_go_to_the_disk_with_the_most_room(tmp_path: Path) -> None:
+def test_new_replicas_go_to_the_disk_with_most_free_space(tmp_path: Path) -> None:
     free = {"a": 1000_000, "b": 5000_000}
     with opened(tmp_path / "a", tmp_path / "b", probe=lambda path: Space(10**7, free[path.name])) as store:
         handle = put(store).handle
@@ -277,21 +275,19 @@ def failing(error_number: int) -> Callable[..., int]:
     return fail
 
 
-def test_no_space_from_the_system_means_full_and_leaves_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_enospc_marks_the_disk_full_and_leaves_no_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path / "a") as store:
         with monkeypatch.context() as patched:
             patched.setattr(os, "pwrite", failing(errno.ENOSPC))
             with pytest.raises(DiskFull):
                 put(store)
         assert list((tmp_path / "a" / "tmp").iterdir()) == []
-        assert store.disks()[0].state == "full"  # for a while, whatever the free bytes say
+        assert store.disks()[0].state == "full"  # for FULL_RETRY_S, regardless of the free space
         with pytest.raises(DiskFull):
             put(store)
 
 
-def test_io_error_takes_the_disk_out_and_the_others_go_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_io_error_fails_only_the_affected_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free = {"a": 5000_000, "b": 1000_000}
     with opened(tmp_path / "a", tmp_path / "b", probe=lambda path: Space(10**7, free[path.name])) as store:
         lost = put(store).handle
@@ -308,7 +304,7 @@ def test_io_error_takes_the_disk_out_and_the_others_go_on(tmp_path: Path, monkey
         assert store.space() == Space(10**7, 1000_000)
 
 
-def test_error_while_verifying_takes_the_disk_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_during_verify_fails_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path / "a") as store:
         handle = put(store).handle
         monkeypatch.setattr(os, "preadv", failing(errno.ENODEV))
@@ -319,7 +315,7 @@ def test_error_while_verifying_takes_the_disk_out(tmp_path: Path, monkeypatch: p
             store.create(new_chunk_handle())
 
 
-def test_lack_of_descriptors_is_not_the_fault_of_a_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_descriptor_exhaustion_does_not_fail_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path / "a") as store:
         with monkeypatch.context() as patched:
             patched.setattr(os, "open", failing(errno.EMFILE))
@@ -338,7 +334,7 @@ def test_directory_that_vanishes_while_running_fails_its_disk(tmp_path: Path) ->
         assert [report.state for report in store.disks()] == ["failed", "failed"]
 
 
-# --- whose directory is it ----------------------------------------------------------------------------
+# --- directory ownership -- ----------------------------------------------------------------------------
 
 
 def test_two_daemons_never_share_a_directory(tmp_path: Path) -> None:
@@ -357,7 +353,7 @@ def test_directory_of_another_cluster_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="belongs to cluster 'test'"):
         FileStore([tmp_path / "a"], "other", disk_reserve=0)
     with opened(tmp_path / "a"):
-        pass  # the refusal let go of the lock
+        pass  # the failed startup released the lock
 
 
 def test_directories_of_two_servers_are_refused_together(tmp_path: Path) -> None:
@@ -385,7 +381,7 @@ def test_directory_with_foreign_content_is_refused(tmp_path: Path) -> None:
     assert [path.name for path in (tmp_path / "a").iterdir()] == ["thesis.tex"]
 
 
-def test_missing_disk_is_reported_failed_and_the_others_go_on(tmp_path: Path) -> None:
+def test_missing_disk_is_reported_failed_and_the_others_serve(tmp_path: Path) -> None:
     disks = [tmp_path / "a", tmp_path / "b"]
     with opened(*disks) as store:
         server_id = store.server_id
@@ -423,7 +419,7 @@ def test_added_empty_disk_joins_the_server(tmp_path: Path) -> None:
         assert store.server_id == server_id
 
 
-def test_damaged_identity_fails_its_disk_only(tmp_path: Path) -> None:
+def test_corrupt_identity_fails_only_its_disk(tmp_path: Path) -> None:
     disks = [tmp_path / "a", tmp_path / "b"]
     with opened(*disks):
         pass
@@ -431,7 +427,7 @@ def test_damaged_identity_fails_its_disk_only(tmp_path: Path) -> None:
         (disks[0] / "server.json").write_bytes(damage)
         with opened(*disks) as store:
             assert [report.state for report in store.disks()] == ["failed", "ok"]
-            assert "damaged" in store.disks()[0].reason
+            assert "corrupt" in store.disks()[0].reason
 
 
 def test_start_without_any_usable_disk_is_refused(tmp_path: Path) -> None:

@@ -1,18 +1,20 @@
-"""Do callers of a group commit share commits, and do they hear of their own failure and of no other?"""
+"""Tests that group commit batches callers, and reports a failure only to the callers in the failed batch."""
 
 from __future__ import annotations
 
 import threading
+from functools import partial
 
 import pytest
 
 from dfs.chunk.group_commit import GroupCommit
 from dfs.errors import DiskFull, InternalError
+from dfs.testing.cluster import wait_until
 
 WAIT_S = 30.0
 
 
-def test_failure_of_a_commit_reaches_everybody_in_it_and_nobody_else() -> None:
+def test_commit_failure_reaches_only_its_batch() -> None:
     batches: list[list[int]] = []
     has_begun, may_go_on = threading.Event(), threading.Event()
 
@@ -33,12 +35,13 @@ def test_failure_of_a_commit_reaches_everybody_in_it_and_nobody_else() -> None:
         except DiskFull as error:
             outcomes[item] = error.details["failed"]
 
+    def has_submitted(count: int) -> bool:
+        return has_begun.is_set() and len(group._queue) + len(batches) >= count
+
     threads = [threading.Thread(target=submit, args=(item,)) for item in range(6)]
-    pause = threading.Event()
     for count, thread in enumerate(threads):
         thread.start()
-        while len(group._queue) + len(batches) < max(1, count + 1) or not has_begun.is_set():
-            pause.wait(0.001)
+        wait_until(partial(has_submitted, count + 1), WAIT_S, "the item is submitted")
     may_go_on.set()
     for thread in threads:
         thread.join(WAIT_S)
@@ -46,7 +49,7 @@ def test_failure_of_a_commit_reaches_everybody_in_it_and_nobody_else() -> None:
     assert outcomes == {0: "done", 1: "done", 2: "done", 3: "here", 4: "here", 5: "done"}
 
 
-def test_bug_in_a_commit_reaches_its_caller_and_ends_the_turn() -> None:
+def test_unexpected_exception_reaches_the_caller_and_releases_the_queue() -> None:
     def commit(batch: list[int]) -> None:
         if batch == [1]:
             raise ZeroDivisionError
@@ -59,14 +62,14 @@ def test_bug_in_a_commit_reaches_its_caller_and_ends_the_turn() -> None:
         pass
 
 
-def test_many_callers_and_pauses_end_and_no_commit_runs_beside_another_or_in_a_pause() -> None:
+def test_commits_and_pauses_are_mutually_exclusive_under_load() -> None:
     running = 0
     committed: list[tuple[int, int]] = []
 
     def commit(batch: list[tuple[int, int]]) -> None:
         nonlocal running
         running += 1
-        assert running == 1, "a commit ran beside another one, or in a pause"
+        assert running == 1, "a commit overlapped another commit or a pause"
         committed.extend(batch)
         failing = any(number % 10 == 7 for _, number in batch)
         running -= 1
@@ -89,7 +92,7 @@ def test_many_callers_and_pauses_end_and_no_commit_runs_beside_another_or_in_a_p
         for _ in range(50):
             with group.paused():
                 running += 1
-                assert running == 1, "a pause ran beside a commit"
+                assert running == 1, "a pause overlapped a commit"
                 running -= 1
 
     threads = [threading.Thread(target=submit, args=(thread,)) for thread in range(8)]
@@ -98,10 +101,10 @@ def test_many_callers_and_pauses_end_and_no_commit_runs_beside_another_or_in_a_p
         thread.start()
     for thread in threads:
         thread.join(WAIT_S)
-        assert not thread.is_alive(), "somebody waits for ever"
+        assert not thread.is_alive(), "a thread is deadlocked"
     assert len(committed) == len(set(committed)) == len(outcomes) == 800
     for caller in range(8):
         assert [number for owner, number in committed if owner == caller] == [*range(100)], "out of order"
     assert all(outcomes[caller, number] == "full" for caller in range(8) for number in range(7, 100, 10))
     assert not group._queue
-    assert not group._is_busy
+    assert not group._has_leader

@@ -1,6 +1,6 @@
-"""Does the leader learn everything, in order, once and for all, wherever it moves?
+"""Tests for registration, heartbeats and full reports, including leader changes.
 
-The masters are scripted ones behind real listeners; each beat is one call, so no test waits for an interval.
+The masters are scripted and run behind real listeners. Tests call `beat` directly instead of waiting for intervals.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ ALIVE = HeartbeatReply(must_register=False, must_report=False)
 
 
 class Master:
-    """Answers as a leader would, keeps what it heard, and can be told to answer otherwise."""
+    """A scripted master that replies like a leader by default and records the messages it receives."""
 
     def __init__(self) -> None:
         self.heard: list[Message] = []
@@ -68,7 +68,7 @@ class Master:
         self.orders: list[DeleteReplica] = []
         self.copies: list[CopyReplica] = []
         self.copy_rate_max = 0
-        self.clock_ms = 0  # as of a leader that does not tell
+        self.clock_ms = 0  # like an older leader, which does not send the time
         self.refuse: Callable[[Message], DfsError | None] = lambda _message: None
         self.connections = 0
         self._stop = threading.Event()
@@ -145,8 +145,8 @@ def masters(count: int) -> Iterator[list[Master]]:
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A master that a busy machine keeps from greeting at once is asked all the same."""
+def long_connect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raise the connect timeout, so that a master is not skipped on a loaded machine."""
     monkeypatch.setattr(heartbeat_module, "CONNECT_TIMEOUT_S", 60.0)
 
 
@@ -158,7 +158,7 @@ def store() -> Iterator[MemoryStore]:
 
 
 @contextmanager
-def talking(
+def make_heartbeats(
     store: MemoryStore,
     *addresses: str,
     page_max: int = 100,
@@ -191,8 +191,8 @@ def talking(
         leader.close()
 
 
-class LateClock:
-    """Somebody has set this server's time of day to 1970."""
+class EpochClock:
+    """A clock whose wall time has been set to 1970."""
 
     def wall_ms(self) -> int:
         return 5
@@ -201,12 +201,15 @@ class LateClock:
         return time.monotonic()
 
 
-def test_each_tells_the_other_its_time_and_the_leader_the_level(store: MemoryStore) -> None:
-    cluster = ClusterFacts(LateClock())
-    with masters(1) as (master,), talking(store, master.address, cluster=cluster, clock=LateClock()) as (heartbeats, _):
+def test_heartbeat_exchanges_clocks_and_the_feature_level(store: MemoryStore) -> None:
+    cluster = ClusterFacts(EpochClock())
+    with (
+        masters(1) as (master,),
+        make_heartbeats(store, master.address, cluster=cluster, clock=EpochClock()) as (heartbeats, _),
+    ):
         heartbeats.beat()
         assert {beat.clock_ms for beat in heartbeats_of(master.take())} == {5}
-        assert (cluster.now_ms(), cluster.level) == (5, 7), "this leader does not tell the time"
+        assert (cluster.now_ms(), cluster.level) == (5, 7), "this leader does not send the time"
         master.clock_ms = 10**12
         heartbeats.beat()
         assert cluster.now_ms() >= 10**12
@@ -220,9 +223,9 @@ def heartbeats_of(heard: list[Message]) -> list[Heartbeat]:
     return [message for message in heard if isinstance(message, Heartbeat)]
 
 
-def test_first_beat_registers_reports_and_says_so_in_that_order(store: MemoryStore) -> None:
+def test_first_beat_registers_then_reports_then_heartbeats(store: MemoryStore) -> None:
     handle = put(store).handle
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         assert heartbeats.beat() == INTERVAL_S
         heard = master.take()
         assert kinds(heard) == ["Heartbeat", "RegisterServer", "Heartbeat", "ChunkReport", "Heartbeat"]
@@ -244,9 +247,9 @@ def test_first_beat_registers_reports_and_says_so_in_that_order(store: MemorySto
         assert master.connections == 1
 
 
-def test_full_report_goes_in_ascending_pages(store: MemoryStore) -> None:
+def test_full_report_is_paged_in_handle_order(store: MemoryStore) -> None:
     handles = sorted(put(store).handle for _ in range(25))
-    with masters(1) as (master,), talking(store, master.address, page_max=10) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address, page_max=10) as (heartbeats, _):
         heartbeats.beat()
         pages = [message for message in master.take() if isinstance(message, ChunkReport)]
         shapes = [(page.page, page.is_last, len(page.replicas)) for page in pages]
@@ -256,14 +259,14 @@ def test_full_report_goes_in_ascending_pages(store: MemoryStore) -> None:
 
 
 def test_empty_server_reports_one_empty_page(store: MemoryStore) -> None:
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         heartbeats.beat()
         (report,) = [message for message in master.take() if isinstance(message, ChunkReport)]
         assert (report.page, report.is_last, report.replicas) == (0, True, ())
 
 
-def test_changes_are_told_until_they_are_acknowledged(store: MemoryStore) -> None:
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, _):
+def test_changes_are_resent_until_acknowledged(store: MemoryStore) -> None:
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         heartbeats.beat()
         master.take()
         kept, gone = put(store).handle, put(store).handle
@@ -281,8 +284,8 @@ def test_changes_are_told_until_they_are_acknowledged(store: MemoryStore) -> Non
         assert (third.added, third.removed) == ((), ())
 
 
-def test_many_changes_go_in_bounded_heartbeats_at_once(store: MemoryStore) -> None:
-    with masters(1) as (master,), talking(store, master.address, changes_max=10) as (heartbeats, _):
+def test_many_changes_are_split_over_consecutive_heartbeats(store: MemoryStore) -> None:
+    with masters(1) as (master,), make_heartbeats(store, master.address, changes_max=10) as (heartbeats, _):
         heartbeats.beat()
         master.take()
         handles = [put(store).handle for _ in range(25)]
@@ -296,7 +299,7 @@ def test_too_many_unacknowledged_changes_become_a_full_report(
     store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store.changes, "_changes_max", 5)
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         heartbeats.beat()
         master.take()
         handles = sorted(put(store).handle for _ in range(8))
@@ -307,10 +310,10 @@ def test_too_many_unacknowledged_changes_become_a_full_report(
         assert [replica.handle for replica in heard[1].replicas] == handles
 
 
-def test_report_that_failed_is_sent_again_from_its_start(store: MemoryStore) -> None:
+def test_failed_report_restarts_from_the_first_page(store: MemoryStore) -> None:
     for _ in range(25):
         put(store)
-    with masters(1) as (master,), talking(store, master.address, page_max=10) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address, page_max=10) as (heartbeats, _):
         master.refuse = lambda message: (
             InvalidArgument("does not follow") if isinstance(message, ChunkReport) and message.page == 1 else None
         )
@@ -321,9 +324,9 @@ def test_report_that_failed_is_sent_again_from_its_start(store: MemoryStore) -> 
         assert pages == [(1, 0), (1, 1), (2, 0), (2, 1), (2, 2)]
 
 
-def test_orders_are_carried_out_and_confirmed(store: MemoryStore) -> None:
+def test_deletion_orders_are_executed_and_confirmed(store: MemoryStore) -> None:
     handle, unknown = put(store).handle, new_chunk_handle()
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, orders):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, orders):
         heartbeats.beat()
         master.take()
         master.orders = [DeleteReplica(handle), DeleteReplica(unknown)]
@@ -336,13 +339,13 @@ def test_orders_are_carried_out_and_confirmed(store: MemoryStore) -> None:
         assert set(beat.removed) == {handle, unknown}
 
 
-def test_orders_of_a_leader_before_are_not_carried_out_for_the_next_one_counts_anew(store: MemoryStore) -> None:
+def test_previous_leaders_deletion_orders_are_dropped(store: MemoryStore) -> None:
     kept = put(store).handle
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, orders):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, orders):
         heartbeats.beat()
         master.orders = [DeleteReplica(kept)]
         heartbeats.beat()
-        master.registered.clear()  # another one leads: it lists the replica, and may have others deleted for it
+        master.registered.clear()  # a new leader sees this replica in the report and may delete the others
         master.reported.clear()
         heartbeats.beat()
         assert any(isinstance(message, ChunkReport) for message in master.take())
@@ -350,9 +353,9 @@ def test_orders_of_a_leader_before_are_not_carried_out_for_the_next_one_counts_a
         assert store.handles() == [kept]
 
 
-def test_an_order_to_copy_a_chunk_ends_a_waiting_one_to_delete_it(store: MemoryStore) -> None:
+def test_copy_order_cancels_a_pending_deletion(store: MemoryStore) -> None:
     held = put(store)
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, orders):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, orders):
         heartbeats.beat()
         master.orders = [DeleteReplica(held.handle)]
         heartbeats.beat()
@@ -362,7 +365,7 @@ def test_an_order_to_copy_a_chunk_ends_a_waiting_one_to_delete_it(store: MemoryS
         assert store.handles() == [held.handle]
 
 
-def test_waiting_orders_are_bounded_and_stand_once(store: MemoryStore) -> None:
+def test_pending_deletions_are_bounded_and_deduplicated(store: MemoryStore) -> None:
     orders = DeletionOrders(store)
     handles = [ChunkHandle(number.to_bytes(16, "big")) for number in range(ORDERS_WAITING_MAX + 5)]
     orders.add(handles)
@@ -371,19 +374,19 @@ def test_waiting_orders_are_bounded_and_stand_once(store: MemoryStore) -> None:
     assert len(store.changes) == ORDERS_WAITING_MAX
 
 
-def test_leader_is_found_by_the_word_of_another_master(store: MemoryStore) -> None:
+def test_leader_is_found_through_a_hint(store: MemoryStore) -> None:
     with masters(3) as group:
         for master in group[:2]:
             master.is_leader = False
             master.leader_hint = group[2].address
-        with talking(store, *(master.address for master in group)) as (heartbeats, _):
+        with make_heartbeats(store, *(master.address for master in group)) as (heartbeats, _):
             heartbeats.beat()
             assert kinds(group[2].take())[:2] == ["Heartbeat", "RegisterServer"]
             assert [master.connections for master in group] == [1, 0, 1]
 
 
-def test_leader_that_dies_is_left_within_the_same_beat(store: MemoryStore) -> None:
-    with masters(3) as group, talking(store, *(master.address for master in group)) as (heartbeats, _):
+def test_dead_leader_is_replaced_within_one_beat(store: MemoryStore) -> None:
+    with masters(3) as group, make_heartbeats(store, *(master.address for master in group)) as (heartbeats, _):
         group[1].is_leader = group[2].is_leader = False
         heartbeats.beat()
         handle = put(store).handle
@@ -395,8 +398,8 @@ def test_leader_that_dies_is_left_within_the_same_beat(store: MemoryStore) -> No
         assert [replica.handle for replica in heartbeats_of(heard)[1].added] == [handle]
 
 
-def test_leader_that_is_deposed_is_left_within_the_same_beat(store: MemoryStore) -> None:
-    with masters(2) as group, talking(store, *(master.address for master in group)) as (heartbeats, _):
+def test_deposed_leader_is_replaced_within_one_beat(store: MemoryStore) -> None:
+    with masters(2) as group, make_heartbeats(store, *(master.address for master in group)) as (heartbeats, _):
         group[1].is_leader = False
         heartbeats.beat()
         group[0].is_leader, group[1].is_leader = False, True
@@ -404,81 +407,82 @@ def test_leader_that_is_deposed_is_left_within_the_same_beat(store: MemoryStore)
         assert "RegisterServer" in kinds(group[1].take())
 
 
-def test_leader_that_hangs_is_left_after_a_short_wait(store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_leader_is_skipped_after_a_timeout(store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(heartbeat_module, "CONNECT_TIMEOUT_S", 1.0)
-    hanging = Listener.bind("127.0.0.1:0")  # the kernel accepts, nobody greets
+    hanging = Listener.bind("127.0.0.1:0")  # the kernel accepts, but there is no handshake
     try:
-        with masters(1) as (master,), talking(store, hanging.address, master.address) as (heartbeats, _):
+        with masters(1) as (master,), make_heartbeats(store, hanging.address, master.address) as (heartbeats, _):
             assert heartbeats.beat() == INTERVAL_S
             assert "RegisterServer" in kinds(master.take())
     finally:
         hanging.close()
 
 
-def test_without_any_leader_the_search_goes_on_at_a_fast_pace(store: MemoryStore) -> None:
-    with masters(2) as group, talking(store, *(master.address for master in group)) as (heartbeats, _):
+def test_leader_search_retries_quickly(store: MemoryStore) -> None:
+    with masters(2) as group, make_heartbeats(store, *(master.address for master in group)) as (heartbeats, _):
         for master, other in zip(group, reversed(group), strict=True):
-            master.is_leader, master.leader_hint = False, other.address  # each believes in the other
+            master.is_leader, master.leader_hint = False, other.address  # each master names the other as the leader
         assert heartbeats.beat() < INTERVAL_S
         leader = LeaderConnection([master.address for master in group], KEY)
-        with pytest.raises(NoQuorum, match="no master leads"):
+        with pytest.raises(NoQuorum, match="no leader found"):
             leader.call(Heartbeat(SERVER, b"", 1, 1, 0, 0, ()), HeartbeatReply)
         leader.close()
 
 
-def test_orders_to_copy_are_confirmed_and_their_failures_told_until_heard(store: MemoryStore) -> None:
+def test_copy_orders_are_confirmed_and_failures_resent_until_acknowledged(store: MemoryStore) -> None:
     replicator = Replicator(store, KEY, CARD.address)
     order = CopyReplica(new_chunk_handle(), 1, 0, (), b"token")
-    with masters(1) as (master,), talking(store, master.address, replicator=replicator) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address, replicator=replicator) as (heartbeats, _):
         heartbeats.beat()
         master.copies, master.copy_rate_max = [order], 1_000_000
         heartbeats.beat()
         master.take()
         assert replicator._bucket.rate == 1_000_000
         heartbeats.beat()
-        (told,) = heartbeats_of(master.take())
-        assert (told.copying, told.copy_failures) == ((order.handle,), ())
-        assert replicator.run_once() == 0  # it names no source
+        (reported,) = heartbeats_of(master.take())
+        assert (reported.copying, reported.copy_failures) == ((order.handle,), ())
+        assert replicator.run_once() == 0  # the order lists no source
         master.refuse = lambda _message: OutcomeUnknown("no quorum just now")
         heartbeats.beat()
-        (told,) = heartbeats_of(master.take())
-        assert (told.copying, [failure.handle for failure in told.copy_failures]) == ((), [order.handle])
+        (reported,) = heartbeats_of(master.take())
+        assert (reported.copying, [failure.handle for failure in reported.copy_failures]) == ((), [order.handle])
         master.refuse = lambda _message: None
         for heard in ([order.handle], []):
             heartbeats.beat()
-            (told,) = heartbeats_of(master.take())
-            assert [failure.handle for failure in told.copy_failures] == heard
+            (reported,) = heartbeats_of(master.take())
+            assert [failure.handle for failure in reported.copy_failures] == heard
 
 
-def test_the_leader_hears_of_the_last_copies_before_the_next_beat_is_due(
-    store: MemoryStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(heartbeat_module, "HURRIED_SHARE", 0.0)
+def test_finished_copies_trigger_an_early_heartbeat(store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(heartbeat_module, "EARLY_BEAT_FRACTION", 0.0)
     replicator = Replicator(store, KEY, CARD.address)
     held, stop = put(store), threading.Event()
     order = CopyReplica(held.handle, held.length, held.crc, (), b"token")
-    with masters(1) as (master,), talking(store, master.address, replicator=replicator, interval_s=1e6) as (talker, _):
+    with (
+        masters(1) as (master,),
+        make_heartbeats(store, master.address, replicator=replicator, interval_s=1e6) as (talker, _),
+    ):
         thread = threading.Thread(target=talker.run, args=(stop,), daemon=True)
         master.copies = [order]
         thread.start()
         wait_until(lambda: replicator.queue.status().copying == (held.handle,), 30, "the order is here")
         heard = len(master.heard)
-        assert replicator.run_once() == 0  # it is held already, which the leader is to hear
+        assert replicator.run_once() == 0  # the chunk is already stored, which must be reported
         wait_until(
             lambda: any(not beat.copying for beat in heartbeats_of(master.heard[heard:])),
             30,
-            "a beat that tells it came long before it was due",
+            "an early heartbeat reports the copy",
         )
         stop.set()
         talker.hurry()
         thread.join(30)
-        assert not thread.is_alive(), "whoever stops it need not wait either"
+        assert not thread.is_alive(), "stopping must not wait for the interval either"
 
 
-def test_chunk_that_is_to_be_deleted_is_not_copied_any_more(store: MemoryStore) -> None:
+def test_deletion_order_cancels_a_copy(store: MemoryStore) -> None:
     replicator = Replicator(store, KEY, CARD.address)
     order = CopyReplica(new_chunk_handle(), 1, 0, (), b"token")
-    with masters(1) as (master,), talking(store, master.address, replicator=replicator) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address, replicator=replicator) as (heartbeats, _):
         heartbeats.beat()
         master.copies = [order]
         heartbeats.beat()
@@ -487,9 +491,9 @@ def test_chunk_that_is_to_be_deleted_is_not_copied_any_more(store: MemoryStore) 
         assert replicator.queue.take() is None
 
 
-def test_replica_found_bad_is_told_as_corrupt_and_a_deleted_one_is_not(store: MemoryStore) -> None:
+def test_corrupt_replica_is_flagged_and_deleted_one_is_not(store: MemoryStore) -> None:
     bad, deleted = put(store).handle, put(store).handle
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         heartbeats.beat()
         master.take()
         with store.open(bad) as opened:
@@ -504,10 +508,10 @@ def test_replica_found_bad_is_told_as_corrupt_and_a_deleted_one_is_not(store: Me
         assert (beat.removed, beat.corrupt) == ((), ())
 
 
-def test_copied_data_directory_is_refused_loudly_and_retried_ever_more_slowly(
+def test_rejected_registration_is_logged_and_retried_with_backoff(
     store: MemoryStore, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         master.refuse = lambda message: (
             InvalidArgument("a data directory was copied") if isinstance(message, RegisterServer) else None
         )
@@ -521,7 +525,7 @@ def test_copied_data_directory_is_refused_loudly_and_retried_ever_more_slowly(
 
 def test_thread_beats_until_it_is_stopped(store: MemoryStore) -> None:
     stop = threading.Event()
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, orders):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, orders):
         seen = threading.Event()
 
         def see(message: Message) -> DfsError | None:
@@ -541,7 +545,7 @@ def test_thread_beats_until_it_is_stopped(store: MemoryStore) -> None:
         assert not any(thread.is_alive() for thread in threads)
 
 
-def test_an_error_that_nobody_expected_is_counted_told_and_the_beating_goes_on(
+def test_unexpected_error_is_counted_and_heartbeats_continue(
     store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stop, disks, before = threading.Event(), store.disks, unexpected()
@@ -553,13 +557,15 @@ def test_an_error_that_nobody_expected_is_counted_told_and_the_beating_goes_on(
         return disks()
 
     monkeypatch.setattr(store, "disks", fail_once)
-    with masters(1) as (master,), talking(store, master.address) as (heartbeats, _):
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         thread = threading.Thread(target=heartbeats.run, args=(stop,), daemon=True)
         thread.start()
         wait_until(lambda: any(isinstance(message, Heartbeat) for message in master.heard), 20, "it beats on")
         stop.set()
         heartbeats.hurry()
         thread.join(20)
-        told = [message.unexpected_count for message in master.heard if isinstance(message, Heartbeat)]
+        reported = [message.unexpected_count for message in master.heard if isinstance(message, Heartbeat)]
     assert unexpected()["heartbeat_failed"] == before.get("heartbeat_failed", 0) + 1
-    assert sum(before.values()) < told[0] <= sum(unexpected().values()), "others in this process may count, too"
+    assert sum(before.values()) < reported[0] <= sum(unexpected().values()), (
+        "other tests in this process may also count"
+    )

@@ -1,5 +1,4 @@
-"""Does the format of a replica's file say exactly what docs/internals/chunk-format.md says, and
-notice every wrong bit?"""
+"""Tests that the replica file format matches docs/internals/chunk-format.md and detects every flipped bit."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ import pytest
 from dfs.checksum import BLOCK_SIZE, block_checksums, combine_blocks, crc32c
 from dfs.chunk.layout import (
     CHUNK_SIZE_MAX,
-    TAIL_SIZE_MAX,
+    FOOTER_SIZE_MAX,
     TRAILER_SIZE,
     data_length,
     decode_footer,
@@ -29,63 +28,63 @@ GOLDEN_OF_ABC = (
 )
 
 
-def tail_of(data: bytes) -> bytes:
+def footer_of(data: bytes) -> bytes:
     return encode_footer(HANDLE, len(data), crc32c(data), block_checksums(data))
 
 
-def test_bytes_of_a_tail_are_as_documented() -> None:
-    assert tail_of(b"abc").hex() == GOLDEN_OF_ABC
+def test_footer_matches_the_golden_bytes() -> None:
+    assert footer_of(b"abc").hex() == GOLDEN_OF_ABC
 
 
 @pytest.mark.parametrize("length", LENGTHS)
-def test_size_of_a_file_tells_the_length_of_its_data(length: int) -> None:
+def test_file_size_determines_the_data_length(length: int) -> None:
     assert data_length(file_size(length)) == length
-    assert file_size(length) - length <= TAIL_SIZE_MAX
+    assert file_size(length) - length <= FOOTER_SIZE_MAX
 
 
-def test_size_that_no_data_makes_is_refused() -> None:
+def test_impossible_file_size_is_rejected() -> None:
     impossible = [0, 1, TRAILER_SIZE, TRAILER_SIZE + 4, file_size(CHUNK_SIZE_MAX) + 1, file_size(BLOCK_SIZE) + 1]
     for size in impossible:
         with pytest.raises(ChunkCorrupt):
             data_length(size)
 
 
-def test_tail_is_decoded_to_what_was_encoded() -> None:
+def test_footer_round_trips() -> None:
     data = os.urandom(3 * BLOCK_SIZE + 5)
-    tail = decode_footer(tail_of(data), len(data), HANDLE)
-    assert (tail.handle, tail.length, tail.crc) == (HANDLE, len(data), crc32c(data))
-    assert tail.checksums == block_checksums(data)
+    footer = decode_footer(footer_of(data), len(data), HANDLE)
+    assert (footer.handle, footer.length, footer.crc) == (HANDLE, len(data), crc32c(data))
+    assert footer.checksums == block_checksums(data)
 
 
-def test_every_flipped_bit_of_a_tail_is_noticed() -> None:
-    sound = tail_of(bytes(BLOCK_SIZE + 1))
-    for bit in range(len(sound) * 8):
-        damaged = bytearray(sound)
+def test_every_flipped_footer_bit_is_detected() -> None:
+    intact = footer_of(bytes(BLOCK_SIZE + 1))
+    for bit in range(len(intact) * 8):
+        damaged = bytearray(intact)
         damaged[bit // 8] ^= 1 << bit % 8
         with pytest.raises(ChunkCorrupt):
             decode_footer(damaged, BLOCK_SIZE + 1, HANDLE)
 
 
-def test_tail_of_another_chunk_or_cut_tail_is_refused() -> None:
+def test_truncated_footer_or_wrong_handle_is_rejected() -> None:
     with pytest.raises(ChunkCorrupt):
-        decode_footer(tail_of(b"abc"), 3, ChunkHandle(bytes(16)))
+        decode_footer(footer_of(b"abc"), 3, ChunkHandle(bytes(16)))
     with pytest.raises(ChunkCorrupt):
-        decode_footer(tail_of(b"abc")[:-1], 3, HANDLE)
+        decode_footer(footer_of(b"abc")[:-1], 3, HANDLE)
 
 
-def test_replica_of_a_newer_format_is_named_so() -> None:
-    body = bytearray(tail_of(b"abc")[:-4])
+def test_newer_format_raises_version_mismatch() -> None:
+    body = bytearray(footer_of(b"abc")[:-4])
     body[8:10] = struct.pack("<H", 2)
     with pytest.raises(VersionMismatch, match="format 2"):
         decode_footer(bytes(body) + struct.pack("<I", crc32c(body)), 3, HANDLE)
 
 
-def test_checksum_list_that_does_not_fit_is_a_bug_of_the_caller() -> None:
-    with pytest.raises(ValueError, match="do not fit"):
+def test_checksum_list_of_wrong_length_raises_value_error() -> None:
+    with pytest.raises(ValueError, match="do not cover"):
         encode_footer(HANDLE, BLOCK_SIZE + 1, 0, bytes(4))
 
 
 @pytest.mark.parametrize("length", [0, 1, BLOCK_SIZE - 1, BLOCK_SIZE, BLOCK_SIZE + 1, 9 * BLOCK_SIZE + 4321])
-def test_block_checksums_add_up_to_the_crc_of_the_whole(length: int) -> None:
+def test_block_checksums_combine_to_the_chunk_crc(length: int) -> None:
     data = os.urandom(length)
     assert combine_blocks(block_checksums(data), length) == crc32c(data)

@@ -1,4 +1,4 @@
-"""Does a chunk server that was rolled back leave alone, and whole, what a newer program has written to its disks?"""
+"""Tests that a downgraded chunk server never modifies data written in a newer format."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from dfs.testing.replicas import put, small_volumes, volumes_of
 HANDLE = ChunkHandle(bytes(range(16)))
 
 
-def files_of(folder: Path) -> dict[str, bytes]:
-    """Return what lies in a data directory, but for the pid in `lock`."""
-    return {str(path): path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != "lock"}
+def files_of(directory: Path) -> dict[str, bytes]:
+    """Return the content of a data directory, except for the PID in `lock`."""
+    return {str(path): path.read_bytes() for path in directory.rglob("*") if path.is_file() and path.name != "lock"}
 
 
 @pytest.mark.parametrize(
@@ -35,47 +35,47 @@ def files_of(folder: Path) -> dict[str, bytes]:
     ],
     ids=["record", "record in a full volume", "replica in a record", "replica in a file"],
 )
-def test_what_a_newer_program_stored_stops_the_start_and_stays_as_it_is(
+def test_newer_format_aborts_startup_and_is_left_unchanged(
     tmp_path: Path, module: ModuleType, name: str, volume_size: int, chunk_max: int
 ) -> None:
-    folder = tmp_path / "disk"
+    directory = tmp_path / "disk"
     with (
-        small_volumes(folder, volume_size=volume_size, volume_chunk_max=chunk_max) as store,
+        small_volumes(directory, volume_size=volume_size, volume_chunk_max=chunk_max) as store,
         pytest.MonkeyPatch.context() as patch,
     ):
         put(store, b"old" * 100)
         patch.setattr(module, name, 2)
         for _ in range(3):
             put(store, b"new" * 100)
-    before = files_of(folder)
+    before = files_of(directory)
     for _ in range(2):
-        with pytest.raises(VersionMismatch, match="upgrade"), small_volumes(folder):
+        with pytest.raises(VersionMismatch, match="upgrade"), small_volumes(directory):
             pass
-        assert files_of(folder) == before
+        assert files_of(directory) == before
 
 
-def test_a_record_of_an_unknown_kind_is_not_called_a_torn_end(tmp_path: Path) -> None:
-    folder = tmp_path / "disk"
-    with small_volumes(folder) as store:
+def test_unknown_record_kind_is_not_treated_as_a_torn_write(tmp_path: Path) -> None:
+    directory = tmp_path / "disk"
+    with small_volumes(directory) as store:
         handle = put(store, b"old" * 100).handle
-    (path,) = volumes_of(folder)
+    (path,) = volumes_of(directory)
     name = VolumeName.parse(path.stem)
     assert name is not None
     with path.open("r+b") as file:
         header = encode_header(RecordHeader(RecordKind.TOMBSTONE, file.seek(0, 2), handle), name.salt)
         body = header[:6] + b"\3\0" + header[8:-4]
         file.write(body + crc32c(body, crc32c(name.salt)).to_bytes(4, "little"))
-    before = files_of(folder)
-    with pytest.raises(VersionMismatch, match="kind 3"), small_volumes(folder):
+    before = files_of(directory)
+    with pytest.raises(VersionMismatch, match="kind 3"), small_volumes(directory):
         pass
-    assert files_of(folder) == before
+    assert files_of(directory) == before
 
 
 # --- open tails ---------------------------------------------------------------------------------------------
 
 
 def journal_of(path: Path, *heads: tuple[object, ...]) -> TailLog:
-    """Return the tail whose journal has these heads."""
+    """Return a tail whose journal has these frame heads."""
     with path.open("wb") as file:
         file.seek(JOURNAL_START)
         file.write(b"".join(encode_frame(HANDLE, msgspec.msgpack.encode(head)) for head in heads))
@@ -90,7 +90,7 @@ START = (0, 1000, 250, (), 2)
     [(*START, "more"), ("what", "is this")],
     ids=["further field of the start", "another start"],
 )
-def test_a_tail_that_begins_in_a_newer_way_is_refused(tmp_path: Path, heads: tuple[object, ...]) -> None:
+def test_tail_with_a_newer_initial_frame_is_rejected(tmp_path: Path, heads: tuple[object, ...]) -> None:
     with pytest.raises(VersionMismatch, match="upgrade"):
         journal_of(tmp_path / f"a{TAIL_SUFFIX}", heads)
 
@@ -100,14 +100,14 @@ def test_a_tail_that_begins_in_a_newer_way_is_refused(tmp_path: Path, heads: tup
     [(0, (), "more"), (0, ((b"a" * 16, 1, 1, (), (), False, "more"),)), ({"another": "round"},)],
     ids=["further field of a round", "further field of a group", "another head"],
 )
-def test_a_round_in_newer_words_is_not_called_a_torn_end(tmp_path: Path, head: tuple[object, ...]) -> None:
+def test_newer_round_is_not_treated_as_a_torn_write(tmp_path: Path, head: tuple[object, ...]) -> None:
     assert journal_of(tmp_path / f"a{TAIL_SUFFIX}", START, (0, ())).length == 0
     with pytest.raises(VersionMismatch, match="upgrade"):
         journal_of(tmp_path / f"a{TAIL_SUFFIX}", START, (0, ()), head)
 
 
 @pytest.mark.parametrize("head", [(3, 4, (), (), "more"), ("another", "seal")], ids=["further field", "another seal"])
-def test_a_seal_in_newer_words_is_not_called_unfinished(tmp_path: Path, head: tuple[object, ...]) -> None:
+def test_newer_seal_is_not_treated_as_incomplete(tmp_path: Path, head: tuple[object, ...]) -> None:
     path = tmp_path / "a.seal"
     path.write_bytes(encode_frame(HANDLE, msgspec.msgpack.encode((3, 4, (), ()))))
     assert read_seal(path, HANDLE) == Seal(3, 4, (), ())

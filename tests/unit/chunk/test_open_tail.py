@@ -1,4 +1,4 @@
-"""Is an open tail never acknowledged from two sides, ended by whatever fails, and kept on disks that work?"""
+"""Tests for open tails: only the head orders records, any failure closes the tail, and only healthy disks are used."""
 
 from __future__ import annotations
 
@@ -64,15 +64,15 @@ def replicated(offset: int, sequence: int, data: bytes) -> ReplicateRecords:
     return ReplicateRecords(HANDLE, b"token", offset, (group(sequence, data),))
 
 
-def tail_in(folder: Path, forward: Forward | None = None, *, is_head: bool = True) -> OpenTail:
-    return OpenTail(TailFile.create(folder / TAIL, HANDLE, START), START.ledger(), forward, is_head=is_head)
+def tail_in(directory: Path, forward: Forward | None = None, *, is_head: bool = True) -> OpenTail:
+    return OpenTail(TailFile.create(directory / TAIL, HANDLE, START), START.ledger(), forward, is_head=is_head)
 
 
-# --- one order -------------------------------------------------------------------------------------------
+# --- ordering - -------------------------------------------------------------------------------------------
 
 
-def test_head_takes_no_rounds_from_elsewhere(tmp_path: Path) -> None:
-    """Whoever may append knows the token: a round of its own making must not come between those of the head."""
+def test_head_rejects_replicated_rounds(tmp_path: Path) -> None:
+    """Every appender has the token, so the head must reject rounds that would interleave with its own."""
     tail = tail_in(tmp_path)
     with pytest.raises(InvalidArgument):
         tail.replicate(replicated(0, 1, b"forged"), b"forged")
@@ -83,8 +83,8 @@ def test_head_takes_no_rounds_from_elsewhere(tmp_path: Path) -> None:
     assert TailLog(tmp_path / TAIL, HANDLE).content(tail.fence()) == b"onetwo"
 
 
-def test_server_down_the_chain_orders_nothing_itself(tmp_path: Path) -> None:
-    """Not even with the very first message: the master said who the head is."""
+def test_downstream_server_rejects_appends(tmp_path: Path) -> None:
+    """This holds for the very first message too, because the master assigns the head."""
     tail = tail_in(tmp_path, is_head=False)
     with pytest.raises(InvalidArgument):
         tail.append(appended(1, b"forged"), b"forged")
@@ -95,7 +95,7 @@ def test_server_down_the_chain_orders_nothing_itself(tmp_path: Path) -> None:
     assert TailLog(tmp_path / TAIL, HANDLE).content(tail.fence()) == b"onetwo"
 
 
-def test_round_with_a_wrong_byte_is_refused_and_does_not_count(tmp_path: Path) -> None:
+def test_corrupt_round_is_rejected_and_not_stored(tmp_path: Path) -> None:
     service = service_on(disk_at(tmp_path / "a"))
     message = CreateTail(HANDLE, b"", (), 0, 10_000, 2_500, (), is_head=False)
     service.reply(message, b"")
@@ -105,8 +105,8 @@ def test_round_with_a_wrong_byte_is_refused_and_does_not_count(tmp_path: Path) -
     assert service.reply(replicated(3, 2, b"two"), b"two")[0] == ReplicateRecordsReply(6)
 
 
-class Arriving:
-    """A channel on which a payload comes."""
+class PayloadChannel:
+    """A fake channel that delivers a payload."""
 
     def __init__(self, payload: bytes) -> None:
         self.rest = payload
@@ -120,25 +120,25 @@ class Arriving:
 @pytest.mark.parametrize(
     ("sizes", "pieces"), [((70_000, 80_000), [70_000, 80_000, 0]), ((10, 20), [30]), ((200_000,), [200_000]), ((), [0])]
 )
-def test_records_are_checked_while_they_arrive_and_read_to_their_end(sizes: tuple[int, ...], pieces: list[int]) -> None:
+def test_records_are_verified_on_arrival_and_the_payload_is_drained(sizes: tuple[int, ...], pieces: list[int]) -> None:
     records = [bytes([number]) * size for number, size in enumerate(sizes)]
     payload = b"".join(records)
     good = RecordGroup(A, 1, 1, sizes, tuple(map(crc32c, records)))
-    channel = Arriving(payload)
+    channel = PayloadChannel(payload)
     data = bytearray(len(payload))
     receive_records(cast(Channel, channel), (good,), memoryview(data))
     assert data == payload
     assert channel.sizes == pieces
     for wrong in range(len(sizes)):
         crcs = [crc ^ (index == wrong) for index, crc in enumerate(good.crcs)]
-        channel = Arriving(payload)
+        channel = PayloadChannel(payload)
         with pytest.raises(ChunkCorrupt, match="checksum"):
             receive_records(cast(Channel, channel), (RecordGroup(A, 1, 1, sizes, tuple(crcs)),), memoryview(data))
         assert channel.rest == b"", "the connection can be used for the next request"
 
 
-class Conversation(Arriving):
-    """The same, on which answers go."""
+class ReplyChannel(PayloadChannel):
+    """A fake channel that also accepts replies."""
 
     is_broken = False
 
@@ -146,27 +146,27 @@ class Conversation(Arriving):
         super().__init__(payload)
         self.answers: list[Message] = []
 
-    def send(self, message: Message, _deadline: Deadline, **_rest: object) -> None:
+    def send(self, message: Message, _deadline: Deadline, **_wait_for_next_beat: object) -> None:
         self.answers.append(message)
 
 
-def test_large_records_come_into_memory_that_is_used_again(tmp_path: Path) -> None:
+def test_receive_buffers_for_large_records_are_reused(tmp_path: Path) -> None:
     service = service_on(disk_at(tmp_path / "a"))
     size = 100_000
     service.reply(CreateTail(HANDLE, b"", (), 0, 1 << 22, 1 << 20, (), is_head=True), b"")
     for number in range(5):
         record = bytes([number]) * size
-        channel = Conversation(record)
+        channel = ReplyChannel(record)
         service.answer(cast(Channel, channel), Received(appended(number + 1, record), 1, 0, size))
         assert channel.answers == [AppendRecordsReply((number * size,), number + 1)]
-    assert len(service._buffers._buffers) == 1, "nobody keeps a part of it"
+    assert len(service._buffers._buffers) == 1, "no view of the buffer is retained"
     service.reply(FenceTail(HANDLE, b""), b"")
     tail = TailLog(next((tmp_path / "a" / "tails").iterdir()), HANDLE)
     assert tail.content(5 * size) == b"".join(bytes([number]) * size for number in range(5))
 
 
-def test_round_that_ends_in_a_bug_ends_the_tail(tmp_path: Path) -> None:
-    """Its records were ordered, and are not in the file: what is ordered behind them would stand at wrong offsets."""
+def test_unexpected_exception_in_a_round_closes_the_tail(tmp_path: Path) -> None:
+    """The round's records have offsets but are not in the file, so later records would get wrong offsets."""
 
     def crashing(_message: ReplicateRecords, _data: Buffer, _deadline: Deadline) -> Receipt:
         raise RuntimeError("a bug")
@@ -200,7 +200,7 @@ def create(service: TailService) -> ChunkHandle:
     return handle
 
 
-def test_tails_stay_away_from_disks_that_failed_or_filled(tmp_path: Path) -> None:
+def test_tails_are_not_created_on_failed_or_full_disks(tmp_path: Path) -> None:
     good, full, failed, late = (
         disk_at(tmp_path / "good"),
         disk_at(tmp_path / "full", 10_500),
@@ -212,7 +212,7 @@ def test_tails_stay_away_from_disks_that_failed_or_filled(tmp_path: Path) -> Non
     late.fail("broken since")
     for _ in range(5):
         create(service)
-    assert not (failed.path / TAIL_FOLDER).exists()  # what is mounted there now may be no disk at all
+    assert not (failed.path / TAIL_FOLDER).exists()  # the path may now be a bare mount point
     assert [len(list((disk.path / TAIL_FOLDER).iterdir())) for disk in (good, full, late)] == [5, 0, 0]
     good.fail("broken at last")
     with pytest.raises(DiskFull):
@@ -222,7 +222,7 @@ def test_tails_stay_away_from_disks_that_failed_or_filled(tmp_path: Path) -> Non
         create(service)
 
 
-def test_only_a_server_all_of_whose_disks_work_says_that_it_has_no_such_tail(tmp_path: Path) -> None:
+def test_tail_is_reported_missing_only_if_all_disks_are_healthy(tmp_path: Path) -> None:
     handle = new_chunk_handle()
     good, failed = disk_at(tmp_path / "good"), disk_at(tmp_path / "failed")
     with pytest.raises(ChunkNotFound) as caught:
@@ -230,7 +230,7 @@ def test_only_a_server_all_of_whose_disks_work_says_that_it_has_no_such_tail(tmp
     assert caught.value.details == {"server": id_text(bytes(16))}
     service = service_on(good, failed)
     failed.fail("broken since")
-    with pytest.raises(DiskFailed, match=r"no tail .* on the disks of this server that work"):
+    with pytest.raises(DiskFailed, match=r"tail .* is not on the healthy disks of this server"):
         service.reply(FenceTail(handle, b""), b"")
     with pytest.raises(DiskFailed):
         service_on(good, failed).reply(PublishTail(handle, b"", 3), b"")
@@ -254,7 +254,7 @@ def test_failed_sync_of_a_round_fails_the_disk(tmp_path: Path, monkeypatch: pyte
     assert disk.has_failed
 
 
-def test_full_disk_ends_the_tail_but_not_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_closes_the_tail_but_does_not_fail_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = disk_at(tmp_path / "a")
     service = service_on(disk)
     handle = create(service)
@@ -262,7 +262,7 @@ def test_full_disk_ends_the_tail_but_not_the_disk(tmp_path: Path, monkeypatch: p
     pwrite = os.pwrite
 
     def full(fd: int, data: memoryview, offset: int) -> int:
-        written = pwrite(fd, data, offset)  # a part of it fits
+        written = pwrite(fd, data, offset)  # a partial write
         if offset >= JOURNAL_START:
             raise OSError(errno.ENOSPC, "no space")
         return written
@@ -273,13 +273,13 @@ def test_full_disk_ends_the_tail_but_not_the_disk(tmp_path: Path, monkeypatch: p
             service.reply(appended(2, b"two", handle), b"two")
     assert not disk.has_failed
     with pytest.raises(DiskFull):
-        create(service)  # it is left alone for a while
+        create(service)  # the disk counts as full for FULL_RETRY_S
     service.reply(FenceTail(handle, b""), b"")
     service.reply(PublishTail(handle, b"", 3), b"")
 
 
-def test_a_tail_leaves_the_reserve_of_its_disk_alone(tmp_path: Path) -> None:
-    """To seal it takes room, too, and deletions are to find some."""
+def test_tail_does_not_use_the_disk_reserve(tmp_path: Path) -> None:
+    """Sealing and deletions need the reserved space."""
     free = [10**9]
     (tmp_path / "a").mkdir()
     disk = Disk(
@@ -300,7 +300,7 @@ def test_a_tail_leaves_the_reserve_of_its_disk_alone(tmp_path: Path) -> None:
     service.reply(PublishTail(handle, b"", 3), b"")
 
 
-def test_folder_of_tails_is_durable_before_the_first_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tails_directory_is_durable_before_the_first_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
     disk = disk_at(tmp_path / "a")
@@ -308,8 +308,8 @@ def test_folder_of_tails_is_durable_before_the_first_tail(tmp_path: Path, monkey
     assert disk.path.stat().st_ino in synced
 
 
-def test_a_refused_record_is_let_go_at_once(tmp_path: Path) -> None:
-    """Its memory is large, is used again, and is counted only while the request lasts."""
+def test_rejected_record_is_freed_immediately(tmp_path: Path) -> None:
+    """Its buffer is large, is reused, and counts against the budget only during the request."""
     service, pool = service_on(disk_at(tmp_path / "a")), BufferPool(2 * SMALL_SIZE, 1)
     handle = create(service)
 
@@ -320,7 +320,7 @@ def test_a_refused_record_is_let_go_at_once(tmp_path: Path) -> None:
         del caught
         return data.obj
 
-    gc.disable()  # which would find it at some time
+    gc.disable()  # the cycle collector would hide a reference cycle
     try:
         memory = refused(LimitExceeded)
         assert refused(LimitExceeded) is memory
@@ -331,10 +331,10 @@ def test_a_refused_record_is_let_go_at_once(tmp_path: Path) -> None:
         gc.enable()
 
 
-# --- nonsense --------------------------------------------------------------------------------------------
+# --- invalid input ---------------------------------------------------------------------------------------
 
 
-def test_payload_that_no_record_needs_is_refused_before_it_is_read(tmp_path: Path) -> None:
+def test_excess_payload_is_rejected_before_it_is_read(tmp_path: Path) -> None:
     service = service_on(disk_at(tmp_path / "a"))
     size = TAIL_PAYLOAD_MAX + 1
     message: Message = ReplicateRecords(HANDLE, b"", 0, (RecordGroup(A, 1, 1, (size,), (0,)),))

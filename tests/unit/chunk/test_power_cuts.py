@@ -1,6 +1,7 @@
-"""Is every chunk that was acknowledged there after a power cut, whatever of the rest has reached the disk?
+"""Tests that every acknowledged chunk survives a power failure.
 
-A disk is played that keeps what was synced. Of each name and each 512 bytes that were not, it keeps either state.
+The simulated disk keeps all fsynced state. For each unsynced directory entry and 512-byte sector, it randomly keeps the
+old or the new version.
 """
 
 from __future__ import annotations
@@ -19,27 +20,27 @@ from dfs.chunk.store import FileStore
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.testing.replicas import content, put, roomy
 
-SMALL_MAX = 1000  # bytes of a chunk that goes into a volume
-LIVES = 10
-STEPS_MAX = 25  # in one life
+SMALL_MAX = 1000  # largest chunk stored in a volume
+INCARNATIONS = 10
+STEPS_MAX = 25  # per process incarnation
 SECTOR_SIZE = 512
 
 
 class KilledError(BaseException):
-    """The process ends here: nothing catches it."""
+    """Simulates the death of the process; the code under test does not catch it."""
 
 
 class Disk:
-    """Knows what was synced below a folder whose own files and folders are there already."""
+    """Tracks the fsynced state under a directory whose existing content counts as durable."""
 
-    def __init__(self, folder: Path, patch: pytest.MonkeyPatch, rng: random.Random) -> None:
+    def __init__(self, directory: Path, patch: pytest.MonkeyPatch, rng: random.Random) -> None:
         self._rng = rng
-        self._folders = [path for path in sorted(folder.rglob("*")) if path.is_dir()]
+        self._directories = [path for path in sorted(directory.rglob("*")) if path.is_dir()]
         self._numbers = itertools.count(1)
-        self._files: dict[int, int] = {}  # inode -> number, which is never used again
+        self._files: dict[int, int] = {}  # inode -> unique file number (inodes can be reused)
         self._data: dict[int, bytes] = {}
         self._names: dict[Path, dict[str, int]] = {}
-        self.calls_left: int | None = None  # of the system, before the process is killed
+        self.calls_left: int | None = None  # system calls until the process is killed
         self._open = os.open
         patch.setattr(os, "open", self.open)
         patch.setattr(os, "fsync", self.sync)
@@ -79,34 +80,34 @@ class Disk:
     def _number(self, inode: int) -> int:
         return self._files.setdefault(inode, next(self._numbers))
 
-    def _listed(self, folder: Path) -> dict[str, int]:
-        entries = sorted(os.scandir(folder), key=lambda entry: entry.name)  # a seed is the same run each time
+    def _listed(self, directory: Path) -> dict[str, int]:
+        entries = sorted(os.scandir(directory), key=lambda entry: entry.name)  # sorted, so that a seed is reproducible
         return {entry.name: self._number(entry.inode()) for entry in entries if entry.is_file()}
 
     def _sync_all(self) -> None:
-        self._names = {folder: self._listed(folder) for folder in self._folders}
-        self._data = self._present()
+        self._names = {directory: self._listed(directory) for directory in self._directories}
+        self._data = self._active()
 
-    def _present(self) -> dict[int, bytes]:
+    def _active(self) -> dict[int, bytes]:
         return {
-            number: (folder / name).read_bytes()
-            for folder in self._folders
-            for name, number in self._listed(folder).items()
+            number: (directory / name).read_bytes()
+            for directory in self._directories
+            for name, number in self._listed(directory).items()
         }
 
     def lose_power(self) -> None:
-        present = self._present()
-        for folder in self._folders:
-            synced, now = self._names[folder], self._listed(folder)
+        present = self._active()
+        for directory in self._directories:
+            synced, now = self._names[directory], self._listed(directory)
             left: dict[str, int | None] = {}
             for name in sorted({*synced, *now}, key=lambda name: (synced.get(name, 0), now.get(name, 0))):
                 left[name] = self._either(synced.get(name), now.get(name))
             for name in now:
-                (folder / name).unlink()
+                (directory / name).unlink()
             for name, number in left.items():
                 if number is not None:
                     data = self._data.get(number, b"")
-                    (folder / name).write_bytes(self._mixed(data, present.get(number, data)))
+                    (directory / name).write_bytes(self._mixed(data, present.get(number, data)))
         self._files.clear()
         self._sync_all()
 
@@ -121,13 +122,13 @@ class Disk:
         )
 
 
-def opened(folder: Path) -> closing[FileStore]:
-    store = FileStore([folder], "test", disk_reserve=0, probe=roomy, volume_size=4000, volume_chunk_max=SMALL_MAX)
+def opened(directory: Path) -> closing[FileStore]:
+    store = FileStore([directory], "test", disk_reserve=0, probe=roomy, volume_size=4000, volume_chunk_max=SMALL_MAX)
     return closing(store)
 
 
 def work(store: FileStore, held: dict[ChunkHandle, bytes], gone: set[ChunkHandle], rng: random.Random) -> None:
-    """Put, delete or compact; `held` and `gone` are what was acknowledged."""
+    """Put, delete or compact. `held` and `gone` track the acknowledged puts and deletions."""
     kind = rng.choice(("put", "put", "put", "delete", "delete", "compact"))
     if kind == "put":
         data = rng.randbytes(rng.randrange(1, SMALL_MAX if rng.random() < 0.8 else 3 * SMALL_MAX))
@@ -136,14 +137,14 @@ def work(store: FileStore, held: dict[ChunkHandle, bytes], gone: set[ChunkHandle
         handle = rng.choice(list(held))
         is_small = len(held.pop(handle)) <= SMALL_MAX
         store.delete(handle)
-        if is_small:  # no sync waits for the end of others: the masters have them deleted once more
+        if is_small:  # unlinking a plain file is not fsynced; the masters delete it again if it returns
             gone.add(handle)
     else:
         store.compactor.run_once()
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_what_was_acknowledged_is_there_after_a_power_cut(
+def test_acknowledged_chunks_survive_a_power_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     rng, held, gone = random.Random(seed), dict[ChunkHandle, bytes](), set[ChunkHandle]()
@@ -151,7 +152,7 @@ def test_what_was_acknowledged_is_there_after_a_power_cut(
     with opened(tmp_path):
         pass
     disk = Disk(tmp_path, monkeypatch, rng)
-    for _ in range(LIVES):
+    for _ in range(INCARNATIONS):
         try:
             with opened(tmp_path) as store:
                 assert {handle: content(store, handle) for handle in held} == held

@@ -1,14 +1,12 @@
-"""What happens to a chunk server when two things happen to one replica, or one thing at a bad moment?"""
+"""Tests for concurrent operations on one replica, and for failures at awkward moments."""
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import stat
 import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -22,64 +20,51 @@ from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.errors import ChunkExists
 from dfs.ids import id_text, new_chunk_handle
 from dfs.testing.replicas import DATA, flip, path_of, put, quarantined
-
-WAIT_S = 60.0
+from tests.support.doubles.raced_lock import RacedLock
 
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FileStore]:
-    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # power cuts are not in question here
+    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # durability is not under test
     opened = FileStore([tmp_path / "disk"], "test", disk_reserve=0, fsync=False, volume_chunk_max=0)
     yield opened
     opened.close()
 
 
-def in_thread(work: Callable[[], object]) -> threading.Thread:
-    thread = threading.Thread(target=work)
-    thread.start()
-    return thread
+# --- reports to the masters ---------------------------------------------------------------------------
 
 
-# --- what the masters are told ------------------------------------------------------------------------
-
-
-def test_replica_that_goes_while_it_is_announced_is_reported_as_gone(
-    store: FileStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    published, removers = store.changes.published, []
+def test_replica_deleted_during_publish_is_reported_removed(store: FileStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    published, lock = store.changes.published, RacedLock(store, "_lock")
 
     def announced(replica: Replica) -> None:
-        removers.append(in_thread(lambda: store.delete(replica.handle)))
-        removers[0].join(0.1)  # a store that lets it in here gets the order wrong
+        lock.race(lambda: store.delete(replica.handle))  # if it does not block, the removal is reported first
         published(replica)
 
     monkeypatch.setattr(store.changes, "published", announced)
     handle = put(store).handle
-    removers[0].join(WAIT_S)
+    lock.join()
     assert store.replica(handle) is None
     assert store.changes.batch(10).entries == ((handle, None),)
 
 
-def test_replicas_of_a_disk_that_fails_while_one_is_announced_are_all_reported_as_gone(
+def test_disk_failure_during_publish_reports_the_replica_removed(
     store: FileStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    published, threads = store.changes.published, []
+    published, lock = store.changes.published, RacedLock(store, "_lock")
 
     def announced(replica: Replica) -> None:
-        threads.append(in_thread(lambda: store._disks[0].fail("it smokes")))
-        threads[0].join(0.1)
+        lock.race(lambda: store._disks[0].fail("injected failure"))
         published(replica)
 
     monkeypatch.setattr(store.changes, "published", announced)
     handle = put(store).handle
-    threads[0].join(WAIT_S)
+    lock.join()
     assert store.handles() == []
     assert store.changes.batch(10).entries == ((handle, None),)
 
 
-def test_name_of_a_replica_is_not_used_again_before_its_file_is_gone(
-    store: FileStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_handle_is_not_reused_before_its_file_is_unlinked(store: FileStore, monkeypatch: pytest.MonkeyPatch) -> None:
     handle, unlink = put(store).handle, Path.unlink
     refused: list[ChunkExists] = []
 
@@ -97,7 +82,7 @@ def test_name_of_a_replica_is_not_used_again_before_its_file_is_gone(
     assert store.verify(handle)
 
 
-def test_descriptor_of_a_replica_that_was_exchanged_while_it_was_opened_is_not_kept(
+def test_descriptor_of_a_replica_replaced_during_open_is_not_cached(
     store: FileStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handle, keep = put(store).handle, DescriptorCache.put
@@ -111,7 +96,7 @@ def test_descriptor_of_a_replica_that_was_exchanged_while_it_was_opened_is_not_k
 
     monkeypatch.setattr(DescriptorCache, "put", kept)
     with store.open(handle) as opened:
-        assert os.pread(opened.fd, len(DATA), 0) == DATA  # who opened the first reads the first
+        assert os.pread(opened.fd, len(DATA), 0) == DATA  # this reader still sees the original
     with store.open(handle) as opened:
         assert os.pread(opened.fd, len(DATA), 0)[: len(second)] == second
 
@@ -119,16 +104,16 @@ def test_descriptor_of_a_replica_that_was_exchanged_while_it_was_opened_is_not_k
 # --- the quarantine -------------------------------------------------------------------------------------
 
 
-def test_damaged_replica_goes_to_a_quarantine_that_somebody_removed(store: FileStore, tmp_path: Path) -> None:
+def test_deleted_quarantine_directory_is_recreated(store: FileStore, tmp_path: Path) -> None:
     handle = put(store).handle
     (tmp_path / "disk" / "quarantine").rmdir()
     flip(path_of(tmp_path / "disk", handle), 0)
     assert not store.verify(handle)
-    assert not path_of(tmp_path / "disk", handle).exists(), "the next start would serve it again"
+    assert not path_of(tmp_path / "disk", handle).exists(), "a restart would serve it again"
     assert quarantined(tmp_path / "disk") == [f"{id_text(handle)}.0"]
 
 
-def test_quarantine_does_not_mind_files_that_vanish_from_it(
+def test_quarantine_tolerates_concurrently_removed_files(
     store: FileStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handle = put(store).handle
@@ -147,7 +132,7 @@ def test_quarantine_does_not_mind_files_that_vanish_from_it(
     assert not path_of(tmp_path / "disk", handle).exists()
 
 
-def test_folder_among_the_temporaries_does_not_cost_the_disk(store: FileStore, tmp_path: Path) -> None:
+def test_directory_in_tmp_does_not_fail_the_disk(store: FileStore, tmp_path: Path) -> None:
     handle = put(store).handle
     store.close()
     (tmp_path / "disk" / "tmp" / "strange").mkdir()
@@ -160,25 +145,23 @@ def test_folder_among_the_temporaries_does_not_cost_the_disk(store: FileStore, t
         again.close()
 
 
-# --- power, rights, memory ------------------------------------------------------------------------------
+# --- durability, permissions, memory --------------------------------------------------------------------
 
 
-def test_names_of_a_new_data_directory_and_its_parents_are_synced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_new_data_directory_and_its_parents_are_fsynced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[Path] = []
     sync = identity_module.sync_directory
 
-    def noted(path: Path) -> None:
+    def recorded(path: Path) -> None:
         synced.append(path)
         sync(path)
 
-    monkeypatch.setattr(identity_module, "sync_directory", noted)
+    monkeypatch.setattr(identity_module, "sync_directory", recorded)
     FileStore([tmp_path / "srv" / "dfs" / "disk"], "test", disk_reserve=0).close()
     assert {tmp_path, tmp_path / "srv", tmp_path / "srv" / "dfs"} <= set(synced)
 
 
-def test_chunks_are_private_whatever_the_umask(tmp_path: Path) -> None:
+def test_chunks_are_private_regardless_of_umask(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
         store = FileStore([tmp_path / "disk"], "test", disk_reserve=0)
@@ -193,17 +176,15 @@ def test_chunks_are_private_whatever_the_umask(tmp_path: Path) -> None:
     assert {"chunks", "volumes"} <= {path.parent.name[:7] if path.is_file() else path.name for path in paths}
 
 
-def test_turn_is_given_back_when_there_is_no_memory_for_its_buffer() -> None:
+def test_slot_is_released_when_buffer_allocation_fails() -> None:
     streams = Streams("writes", 1, 1 << 60)
-    for _ in range(3):  # with the turn lost the second would be refused as Overloaded
-        with pytest.raises(MemoryError), streams.turn():
-            pytest.fail("there is no machine with so much memory")
+    for _ in range(3):  # a leaked slot would make the second attempt raise Overloaded
+        with pytest.raises(MemoryError), streams.slot():
+            pytest.fail("the allocation should have failed")
     assert streams.active == 0
 
 
-def test_descriptor_that_cannot_be_closed_does_not_block_its_name(
-    store: FileStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_close_does_not_block_the_handle(store: FileStore, monkeypatch: pytest.MonkeyPatch) -> None:
     writer, close = store.create(handle := new_chunk_handle()), os.close
 
     def closed(fd: int) -> None:
@@ -217,23 +198,23 @@ def test_descriptor_that_cannot_be_closed_does_not_block_its_name(
     assert put(store, handle=handle).handle == handle
 
 
-def test_no_more_files_are_kept_open_than_the_limit_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two readers open a file each at the same moment, and both find one too many."""
+def test_concurrent_puts_respect_the_cache_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A second reader overflows the cache while the first is still closing the file that it evicted."""
     cache: DescriptorCache[OpenFile] = DescriptorCache(1)
-    both, evict = threading.Barrier(2), DescriptorCache.evict
-
-    def evict_together(self: DescriptorCache[OpenFile], key: int) -> None:
-        with contextlib.suppress(threading.BrokenBarrierError):
-            both.wait(1)
-        evict(self, key)
 
     def read(key: int) -> None:
         cache.release(cache.put(key, OpenFile(os.open(tmp_path, os.O_RDONLY)), lambda: True))
 
+    def racing_close(fd: int) -> None:
+        monkeypatch.undo()
+        lock.race(lambda: read(2))
+        os.close(fd)
+
     read(0)
-    with monkeypatch.context() as patch, ThreadPoolExecutor(2) as readers:
-        patch.setattr(DescriptorCache, "evict", evict_together)
-        list(readers.map(read, (1, 2)))
+    lock = RacedLock(cache, "_lock")
+    monkeypatch.setattr(os, "close", racing_close)
+    read(1)
+    lock.join()
     kept = [opened for key in range(3) if (opened := cache.get(key)) is not None]
     assert len(kept) == 1
     for opened in kept:

@@ -1,4 +1,4 @@
-"""Does a place that a disk cannot read cost one replica, which is healed, and not the disk?"""
+"""Tests that a bad sector loses only the affected replica and does not fail the whole disk."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import DATA, content, path_of, put, quarantined, record_size, roomy, volumes_of
 
 
-class BadPlaces:
-    """Pages of files that cannot be read until something else is stored there; `count_max`: for so many reads."""
+class BadSectors:
+    """Simulates pages that fail with EIO until they are overwritten, for at most `count_max` reads."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._pages: set[tuple[int, int]] = set()
@@ -56,8 +56,8 @@ class BadPlaces:
 
 
 @pytest.fixture
-def bad(monkeypatch: pytest.MonkeyPatch) -> BadPlaces:
-    return BadPlaces(monkeypatch)
+def bad(monkeypatch: pytest.MonkeyPatch) -> BadSectors:
+    return BadSectors(monkeypatch)
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def clock() -> FakeClock:
 
 @pytest.fixture
 def opened(tmp_path: Path, clock: FakeClock) -> Iterator[Callable[..., FileStore]]:
-    """Return a function that starts a server on the data directory "a", after the end of the one before."""
+    """Return a function that closes the previous store and opens a new one on the data directory "a"."""
     stores: list[FileStore] = []
 
     def begin(**options: Any) -> FileStore:
@@ -81,19 +81,19 @@ def opened(tmp_path: Path, clock: FakeClock) -> Iterator[Callable[..., FileStore
         store.close()
 
 
-def check_healthy(store: FileStore, damaged: Sequence[ChunkHandle], sound: Sequence[ChunkHandle]) -> None:
-    """The damaged ones are told as that, all others are served, and the disk is in use."""
+def check_healthy(store: FileStore, damaged: Sequence[ChunkHandle], intact: Sequence[ChunkHandle]) -> None:
+    """Assert that the corrupt replicas are reported, all others are served, and the disk is healthy."""
     assert [disk.state for disk in store.disks()] == ["ok"]
     assert set(store.changes.batch(1000).corrupt) == set(damaged)
-    assert set(store.handles()) == set(sound)
-    assert all(content(store, handle) == DATA for handle in sound)
+    assert set(store.handles()) == set(intact)
+    assert all(content(store, handle) == DATA for handle in intact)
     assert content(store, put(store).handle) == DATA
 
 
 @pytest.mark.parametrize("volume_chunk_max", [0, len(DATA)], ids=["file", "volume"])
-@pytest.mark.parametrize("place", ["data", "end"])
-def test_a_bad_place_costs_one_replica_and_not_its_disk(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces, volume_chunk_max: int, place: str
+@pytest.mark.parametrize("location", ["data", "end"])
+def test_bad_sector_loses_one_replica_but_not_the_disk(
+    tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors, volume_chunk_max: int, location: str
 ) -> None:
     disk = tmp_path / "a"
     store = opened(volume_chunk_max=volume_chunk_max)
@@ -101,22 +101,22 @@ def test_a_bad_place_costs_one_replica_and_not_its_disk(
     path, start = path_of(disk, lost), 0
     if volume_chunk_max:
         path, start = volumes_of(disk)[0], record_size(len(DATA)) + HEADER_SIZE
-    bad.add(path, start + (5 * PAGE_SIZE if place == "data" else len(DATA)))
+    bad.add(path, start + (5 * PAGE_SIZE if location == "data" else len(DATA)))
     assert not store.verify(lost)
     check_healthy(store, [lost], [kept])
     (name,) = quarantined(disk)
     if volume_chunk_max:
         aside = (disk / "quarantine" / name).read_bytes()[: len(DATA)]
-        assert sum(a != b for a, b in zip(aside, DATA, strict=True)) <= PAGE_SIZE, "what can be read is kept"
+        assert sum(a != b for a, b in zip(aside, DATA, strict=True)) <= PAGE_SIZE, "the readable data is preserved"
     held = set(store.handles())
     store = opened(volume_chunk_max=volume_chunk_max)
-    assert store.disks()[0].state == "ok", "the place may be as bad as before"
+    assert store.disks()[0].state == "ok", "the sector may still be bad"
     assert set(store.handles()) == held
     store.compactor.run_once()
     assert set(store.handles()) == held
 
 
-def test_volume_with_a_bad_place_is_given_up(tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces) -> None:
+def test_volume_with_a_bad_sector_is_retired(tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors) -> None:
     store = opened()
     handles = [put(store).handle for _ in range(4)]
     (volume,) = volumes_of(tmp_path / "a")
@@ -127,7 +127,7 @@ def test_volume_with_a_bad_place_is_given_up(tmp_path: Path, opened: Callable[..
     check_healthy(store, handles[:1], handles[1:])
 
 
-def test_compaction_meets_a_bad_place(tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces) -> None:
+def test_compaction_survives_a_bad_sector(tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors) -> None:
     store = opened(volume_size=3 * len(DATA))
     handles = [put(store).handle for _ in range(4)]
     volume = volumes_of(tmp_path / "a")[0]
@@ -139,8 +139,8 @@ def test_compaction_meets_a_bad_place(tmp_path: Path, opened: Callable[..., File
     check_healthy(store, handles[:1], handles[3:])
 
 
-def test_compaction_meets_a_bad_place_in_a_volume_whose_index_found_no_room(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces, monkeypatch: pytest.MonkeyPatch
+def test_compaction_survives_a_bad_sector_in_an_unindexed_volume(
+    tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rename = Path.rename
 
@@ -161,7 +161,7 @@ def test_compaction_meets_a_bad_place_in_a_volume_whose_index_found_no_room(
     check_healthy(store, handles[:1], handles[1:])
 
 
-def test_a_start_meets_a_bad_place(tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces) -> None:
+def test_startup_survives_a_bad_sector(tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors) -> None:
     store = opened(volume_chunk_max=0)
     lost, kept = put(store).handle, put(store).handle
     bad.add(path_of(tmp_path / "a", lost), len(DATA))
@@ -173,19 +173,19 @@ def test_a_start_meets_a_bad_place(tmp_path: Path, opened: Callable[..., FileSto
 
 @pytest.mark.parametrize("fsync", [True, False])
 @pytest.mark.parametrize(
-    ("place", "lost"),
+    ("location", "lost"),
     [(5 * PAGE_SIZE, {0}), (record_size(len(DATA)), {0, 1}), (4 * record_size(len(DATA)) - 1, {3})],
     ids=["data", "header", "the last record"],
 )
-def test_a_start_meets_a_bad_place_in_a_volume_that_it_has_to_read(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces, place: int, lost: set[int], fsync: bool
+def test_startup_scan_of_a_volume_survives_a_bad_sector(
+    tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors, location: int, lost: set[int], fsync: bool
 ) -> None:
-    """The last record was acknowledged, and is no torn end."""
+    """The last record was acknowledged, so it must not be treated as a torn write."""
     store = opened()
     handles = [put(store).handle for _ in range(4)]
     (volume,) = volumes_of(tmp_path / "a")
     size = volume.stat().st_size
-    bad.add(volume, place)
+    bad.add(volume, location)
     store = opened(fsync=fsync)
     assert volume.stat().st_size == size
     check_healthy(store, [], [handle for index, handle in enumerate(handles) if index not in lost])
@@ -195,8 +195,8 @@ def test_a_start_meets_a_bad_place_in_a_volume_that_it_has_to_read(
     assert opened(fsync=fsync).handles() == held
 
 
-def test_a_start_that_can_read_little_of_a_volume_fails_the_disk_and_changes_nothing(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces
+def test_mostly_unreadable_volume_fails_the_disk_and_is_left_unchanged(
+    tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors
 ) -> None:
     handles = [put(opened()).handle]
     (volume,) = volumes_of(tmp_path / "a")
@@ -204,11 +204,11 @@ def test_a_start_that_can_read_little_of_a_volume_fails_the_disk_and_changes_not
         bad.add(volume, page * PAGE_SIZE)
     with pytest.raises(DiskFailed, match="Input/output error"):
         opened()
-    bad.count_max = 0  # somebody has mended the cable
+    bad.count_max = 0  # the cable was replaced
     check_healthy(opened(), [], handles)
 
 
-def test_a_start_that_cannot_read_the_index_of_a_volume_reads_the_volume(
+def test_startup_scans_a_volume_whose_index_is_unreadable(
     opened: Callable[..., FileStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = opened(volume_size=1)
@@ -224,9 +224,7 @@ def test_a_start_that_cannot_read_the_index_of_a_volume_reads_the_volume(
     check_healthy(opened(volume_size=1), [], handles)
 
 
-def test_a_read_that_failed_once_costs_nothing(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces
-) -> None:
+def test_transient_read_error_is_retried(tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors) -> None:
     store = opened(volume_chunk_max=0)
     handle = put(store).handle
     bad.add(path_of(tmp_path / "a", handle), 0)
@@ -235,8 +233,8 @@ def test_a_read_that_failed_once_costs_nothing(
     check_healthy(store, [], [handle])
 
 
-def test_a_disk_that_neither_reads_nor_writes_is_out_of_use_and_keeps_its_replicas(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces, monkeypatch: pytest.MonkeyPatch
+def test_unreadable_and_unwritable_disk_fails_and_keeps_its_replicas(
+    tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = opened(volume_chunk_max=0)
     handle = put(store).handle
@@ -251,12 +249,12 @@ def test_a_disk_that_neither_reads_nor_writes_is_out_of_use_and_keeps_its_replic
             store.verify(handle)
     assert store.disks()[0].state == "failed"
     assert store.changes.batch(10).corrupt == ()
-    bad.count_max = 0  # somebody has mended the cable
+    bad.count_max = 0  # the cable was replaced
     check_healthy(opened(volume_chunk_max=0), [], [handle])
 
 
-def test_a_disk_with_many_bad_places_in_a_day_is_out_of_use(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces, clock: FakeClock
+def test_many_bad_sectors_in_a_day_fail_the_disk(
+    tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors, clock: FakeClock
 ) -> None:
     store = opened(volume_chunk_max=0)
     handles = [put(store).handle for _ in range(2 * UNREADABLE_MAX + 1)]
@@ -270,15 +268,15 @@ def test_a_disk_with_many_bad_places_in_a_day_is_out_of_use(
     assert store.disks()[0].state == "ok"
     with pytest.raises(DiskFailed):
         store.verify(handles[-1])
-    assert f"{UNREADABLE_MAX + 1} places could not be read" in store.disks()[0].reason
+    assert f"read errors at {UNREADABLE_MAX + 1} locations" in store.disks()[0].reason
     assert path_of(tmp_path / "a", handles[-1]).exists()
 
 
 @pytest.mark.parametrize("volume_chunk_max", [0, len(DATA)], ids=["file", "volume"])
-def test_a_quarantined_replica_can_be_put_back(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces, volume_chunk_max: int
+def test_quarantined_replica_can_be_restored(
+    tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors, volume_chunk_max: int
 ) -> None:
-    """The only copy may have suffered from a bad cable."""
+    """The last replica may have been quarantined only because of a bad cable."""
     disk = tmp_path / "a"
     store = opened(volume_chunk_max=volume_chunk_max)
     handle = put(store).handle
@@ -290,8 +288,8 @@ def test_a_quarantined_replica_can_be_put_back(
     check_healthy(opened(volume_chunk_max=volume_chunk_max), [], [handle])
 
 
-def test_a_bad_place_with_many_tiny_chunks_costs_these_and_not_the_disk(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces
+def test_bad_sector_with_many_tiny_chunks_does_not_fail_the_disk(
+    tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors
 ) -> None:
     store = opened()
     tiny = [put(store, bytes(16)).handle for _ in range(PAGE_SIZE // record_size(16))]
@@ -304,7 +302,7 @@ def test_a_bad_place_with_many_tiny_chunks_costs_these_and_not_the_disk(
     check_healthy(store, tiny, [kept])
 
 
-def test_many_readers_of_one_bad_place_count_once(opened: Callable[..., FileStore]) -> None:
+def test_many_reads_of_one_bad_sector_count_once(opened: Callable[..., FileStore]) -> None:
     (disk,) = opened().data_disks
     handle = new_chunk_handle()
 
@@ -321,8 +319,8 @@ def tails_on(store: FileStore) -> TailService:
     return TailService(store.data_disks, store, cast(PeerConnections, None), lambda *_: None)
 
 
-def test_a_tail_that_cannot_be_read_takes_no_part_in_its_seal_and_its_disk_goes_on(
-    tmp_path: Path, opened: Callable[..., FileStore], bad: BadPlaces
+def test_unreadable_tail_is_excluded_from_sealing_and_its_disk_survives(
+    tmp_path: Path, opened: Callable[..., FileStore], bad: BadSectors
 ) -> None:
     store, handle, record = opened(), new_chunk_handle(), bytes(1000)
     tails = tails_on(store)
@@ -340,7 +338,7 @@ def test_a_tail_that_cannot_be_read_takes_no_part_in_its_seal_and_its_disk_goes_
     check_healthy(store, [], [])
 
 
-def test_a_tail_whose_mark_cannot_be_looked_for_is_refused_in_words(
+def test_error_checking_the_copy_marker_raises_a_dfs_error(
     tmp_path: Path, opened: Callable[..., FileStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, handle = opened(), new_chunk_handle()

@@ -1,6 +1,6 @@
-"""Does a chunk arrive whole from whichever source has it, or not at all, and is the right one blamed?
+"""Tests for re-replication: a chunk is copied completely or not at all, and errors name the failed server.
 
-The sources are real chunk services over memory stores, on loopback; each copy is one `run_once`.
+The sources are real chunk services with memory stores, on loopback. Each copy is one call of `run_once`.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ def order(
     return CopyReplica(handle, len(data), crc32c(data), addresses, token, urgent)
 
 
-def noted(asked: list[str]) -> Callable[[Channel], bool]:
-    """Return an intercept that writes down who connects, and lets everybody pass."""
+def recorded(asked: list[str]) -> Callable[[Channel], bool]:
+    """Return an interceptor that records each connection and lets it through."""
 
     def note(channel: Channel) -> bool:
         asked.append(channel.address)
@@ -70,7 +70,7 @@ def sources() -> Iterator[list[MemoryChunkServer]]:
 def store() -> Iterator[MemoryStore]:
     made = MemoryStore(ServerId(bytes(16)), CAPACITY)
     yield made
-    assert not made._being_written, "every writer has ended"
+    assert not made._being_written, "every writer has finished"
     made.close()
 
 
@@ -104,7 +104,7 @@ def test_chunk_arrives_whole_and_is_reported(
     assert replicator.queue.status() == type(replicator.queue.status())((), ())
 
 
-def test_damaged_source_is_left_for_the_next_and_looks_at_its_replica(
+def test_corrupt_source_is_skipped_and_asked_to_verify(
     store: MemoryStore, replicator: Replicator, sources: list[MemoryChunkServer]
 ) -> None:
     handle = new_chunk_handle()
@@ -114,12 +114,12 @@ def test_damaged_source_is_left_for_the_next_and_looks_at_its_replica(
     replicator.queue.add([order(handle, *sources)])
     assert replicator.run_once() == 1
     assert content(store, handle) == DATA
-    assert sources[0].store.replica(handle) is None, "its own check found the damage"
+    assert sources[0].store.replica(handle) is None, "the source's own check found the corruption"
     assert sources[1].store.replica(handle) is not None
 
 
 @pytest.mark.parametrize("stale", [DATA[:-1], bytes(len(DATA))], ids=["other length", "other bytes"])
-def test_sound_replica_of_other_bytes_than_ordered_is_not_taken(
+def test_intact_replica_with_a_different_crc_is_rejected(
     store: MemoryStore, replicator: Replicator, sources: list[MemoryChunkServer], stale: bytes
 ) -> None:
     handle = new_chunk_handle()
@@ -147,28 +147,28 @@ def test_order_fails_with_every_reason_when_no_source_has_the_chunk(
     sources[0].start()
 
 
-def test_order_without_another_source_than_this_server_fails(store: MemoryStore, replicator: Replicator) -> None:
+def test_order_with_only_this_server_as_source_fails(store: MemoryStore, replicator: Replicator) -> None:
     token = sign_token(KEY, handle := new_chunk_handle(), Rights.READ, 1 << 50)
     replicator.queue.add([CopyReplica(handle, len(DATA), crc32c(DATA), (OWN,), token)])
     assert replicator.run_once() == 0
     assert only_failure(replicator)[0] == "chunk_not_found"
 
 
-def test_expired_token_is_not_carried_from_source_to_source(
+def test_expired_token_is_not_retried_on_other_sources(
     replicator: Replicator, sources: list[MemoryChunkServer]
 ) -> None:
     handle = new_chunk_handle()
     asked: list[str] = []
     for source in sources:
         put(source.store, DATA, handle)
-        source.intercept = noted(asked)
+        source.intercept = recorded(asked)
     replicator.queue.add([order(handle, *sources, lifetime_s=-1.0)])
     assert replicator.run_once() == 0
     assert only_failure(replicator)[0] == "token_expired"
     assert len(asked) == 1
 
 
-def test_chunk_that_is_held_already_is_confirmed_without_a_source(store: MemoryStore, replicator: Replicator) -> None:
+def test_already_stored_chunk_is_confirmed_without_a_source(store: MemoryStore, replicator: Replicator) -> None:
     handle = put(store, DATA).handle
     store.changes.acknowledge(store.changes.batch(100))
     replicator.queue.add([order(handle)])
@@ -177,7 +177,7 @@ def test_chunk_that_is_held_already_is_confirmed_without_a_source(store: MemoryS
     assert replicator.queue.status().failures == ()
 
 
-def test_other_bytes_under_the_same_name_are_kept_and_told(store: MemoryStore, replicator: Replicator) -> None:
+def test_conflicting_local_replica_is_kept_and_reported(store: MemoryStore, replicator: Replicator) -> None:
     put(store, b"other bytes", handle := new_chunk_handle())
     replicator.queue.add([order(handle)])
     assert replicator.run_once() == 0
@@ -186,7 +186,7 @@ def test_other_bytes_under_the_same_name_are_kept_and_told(store: MemoryStore, r
 
 
 @pytest.mark.parametrize("moment", ["create", "write", "publish"])
-def test_own_disk_is_blamed_for_its_failure_and_no_other_source_is_asked(
+def test_local_disk_error_does_not_try_other_sources(
     store: MemoryStore,
     replicator: Replicator,
     sources: list[MemoryChunkServer],
@@ -196,7 +196,7 @@ def test_own_disk_is_blamed_for_its_failure_and_no_other_source_is_asked(
     handle = new_chunk_handle()
     put(sources[0].store, DATA, handle)
     asked: list[str] = []
-    sources[1].intercept = noted(asked)
+    sources[1].intercept = recorded(asked)
     if moment == "create":
         monkeypatch.setattr(store, "_capacity", 0)
     elif moment == "write":
@@ -212,10 +212,10 @@ def test_own_disk_is_blamed_for_its_failure_and_no_other_source_is_asked(
     assert only_failure(replicator)[0] == ("disk_failed" if moment == "publish" else "disk_full")
     assert asked == []
     assert store.handles() == []
-    assert store.space().free in (0, 10, CAPACITY), "what was written is given back"
+    assert store.space().free in (0, 10, CAPACITY), "the space was released"
 
 
-def test_full_disk_of_a_source_is_not_taken_for_our_own(
+def test_full_source_disk_is_not_mistaken_for_a_local_error(
     store: MemoryStore, replicator: Replicator, sources: list[MemoryChunkServer]
 ) -> None:
     handle = new_chunk_handle()
@@ -232,7 +232,7 @@ def test_full_disk_of_a_source_is_not_taken_for_our_own(
     assert content(store, handle) == DATA
 
 
-def test_bug_of_the_copier_is_reported_and_does_not_end_its_thread(
+def test_unexpected_exception_is_reported_and_the_worker_survives(
     store: MemoryStore,
     replicator: Replicator,
     sources: list[MemoryChunkServer],
@@ -241,21 +241,21 @@ def test_bug_of_the_copier_is_reported_and_does_not_end_its_thread(
     handles = [new_chunk_handle() for _ in range(2)]
     for handle in handles:
         put(sources[0].store, DATA, handle)
-    check = Replicator._check_wanted
+    check = Replicator._check_not_cancelled
 
-    def stumble(self: Replicator, job: CopyJob) -> None:
+    def raise_bug(self: Replicator, job: CopyJob) -> None:
         if job.order.handle == handles[0]:
             raise ZeroDivisionError
         check(self, job)
 
-    monkeypatch.setattr(Replicator, "_check_wanted", stumble)
+    monkeypatch.setattr(Replicator, "_check_not_cancelled", raise_bug)
     replicator.queue.add([order(handle, sources[0]) for handle in handles])
     assert replicator.run_once() == 1
     assert only_failure(replicator)[0] == "internal"
     assert store.handles() == [handles[1]]
 
 
-# --- while it runs ------------------------------------------------------------------------------------------
+# --- copies in progress -------------------------------------------------------------------------------------
 
 
 def in_thread(replicator: Replicator, stop: threading.Event) -> threading.Thread:
@@ -264,7 +264,7 @@ def in_thread(replicator: Replicator, stop: threading.Event) -> threading.Thread
     return thread
 
 
-def test_chunk_that_is_deleted_meanwhile_is_not_published(
+def test_chunk_deleted_during_the_copy_is_not_published(
     store: MemoryStore, replicator: Replicator, sources: list[MemoryChunkServer]
 ) -> None:
     handle = put(sources[0].store, DATA).handle
@@ -280,8 +280,8 @@ def test_chunk_that_is_deleted_meanwhile_is_not_published(
     assert store.handles() == []
 
 
-@pytest.mark.parametrize("how", ["silent source", "rate limit"])
-def test_stop_in_the_middle_ends_soon_and_leaves_nothing(
+@pytest.mark.parametrize("how", ["unresponsive source", "rate limit"])
+def test_close_aborts_a_copy_and_leaves_no_data(
     store: MemoryStore, replicator: Replicator, sources: list[MemoryChunkServer], how: str
 ) -> None:
     handle, data = new_chunk_handle(), os.urandom(2 * PIECE_SIZE)
@@ -290,15 +290,15 @@ def test_stop_in_the_middle_ends_soon_and_leaves_nothing(
 
     def watch(channel: Channel) -> bool:
         reached.set()
-        if how == "silent source":
+        if how == "unresponsive source":
             channel.wait_readable(Deadline.after(30))
-            channel.receive(Deadline.after(30))  # and no answer
+            channel.receive(Deadline.after(30))  # never reply
             channel.wait_readable(Deadline.after(30))
-        return how != "silent source"
+        return how != "unresponsive source"
 
     sources[0].intercept = watch
     if how == "rate limit":
-        replicator.limit_rate(1)  # one byte per second: the second piece comes in days
+        replicator.limit_rate(1)  # at one byte per second, the second piece would take days
     replicator.queue.add([order(handle, sources[0], data=data)])
     thread = in_thread(replicator, threading.Event())
     assert reached.wait(30)
@@ -308,7 +308,7 @@ def test_stop_in_the_middle_ends_soon_and_leaves_nothing(
     assert store.handles() == []
 
 
-def test_rate_limit_holds_ordinary_copies_and_lets_urgent_ones_pass(
+def test_rate_limit_applies_only_to_non_urgent_copies(
     store: MemoryStore, replicator: Replicator, sources: list[MemoryChunkServer]
 ) -> None:
     handles = [new_chunk_handle() for _ in range(3)]
@@ -317,14 +317,14 @@ def test_rate_limit_holds_ordinary_copies_and_lets_urgent_ones_pass(
     stop = threading.Event()
     replicator.limit_rate(1)
     replicator.queue.add([order(handles[0], sources[0])])
-    assert replicator.run_once() == 1  # there was no debt yet
+    assert replicator.run_once() == 1  # the bucket was not in debt yet
     replicator.queue.add([order(handles[1], sources[0])])
     thread = in_thread(replicator, stop)
     wait_until(lambda: replicator._channels != set(), soon())
     replicator.queue.add([order(handles[2], sources[0], urgent=True)])
-    assert replicator.run_once() == 1, "the urgent one passes by"
+    assert replicator.run_once() == 1, "the urgent copy bypasses the limit"
     assert store.replica(handles[1]) is None
-    replicator.queue.add([order(handles[1], sources[0], urgent=True)])  # it has become urgent itself
+    replicator.queue.add([order(handles[1], sources[0], urgent=True)])  # promotes the throttled copy
     wait_until(lambda: store.replica(handles[1]) is not None, soon())
     stop.set()
     replicator.queue.close()
@@ -332,7 +332,7 @@ def test_rate_limit_holds_ordinary_copies_and_lets_urgent_ones_pass(
     assert not thread.is_alive()
 
 
-def test_lifted_rate_limit_frees_a_copy_that_waits(
+def test_removing_the_rate_limit_resumes_a_throttled_copy(
     store: MemoryStore, replicator: Replicator, sources: list[MemoryChunkServer]
 ) -> None:
     handle, data = new_chunk_handle(), os.urandom(3 * PIECE_SIZE)
@@ -350,7 +350,7 @@ def test_lifted_rate_limit_frees_a_copy_that_waits(
     assert content(store, handle) == data
 
 
-def test_reads_for_copies_are_told_from_those_of_clients_and_give_way_to_them(
+def test_copy_reads_are_not_client_load_and_yield_to_clients(
     store: MemoryStore, sources: list[MemoryChunkServer]
 ) -> None:
     handle = new_chunk_handle()
@@ -366,11 +366,11 @@ def test_reads_for_copies_are_told_from_those_of_clients_and_give_way_to_them(
     replicator = Replicator(store, KEY, OWN, is_serving_clients=lambda: True)
     replicator._closing = Closing()
     try:
-        for urgent, count in ((True, 0), (False, 2)):  # an urgent copy does not rest, nor any after its last piece
+        for urgent, count in ((True, 0), (False, 2)):  # no pause for urgent copies or after the last piece
             replicator.queue.add([order(handle, sources[0], data=data, urgent=urgent)])
             assert replicator.run_once() == 1
             assert len(rests) == count
-            assert not sources[0].service.meter.is_serving_clients(), "a copy is no client"
+            assert not sources[0].service.meter.is_serving_clients(), "a copy is not client load"
             store.delete(handle)
     finally:
         replicator.close()

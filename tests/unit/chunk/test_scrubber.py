@@ -1,4 +1,4 @@
-"""Does the scrubber find every kind of damage, at its rate, standing aside, and once in its period, restarts or not?"""
+"""Tests for the scrubber: corruption detection, rate limiting, yielding to load and scheduling across restarts."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ RATE = 1024 * 1024
 
 
 class Scrubbing:
-    """A scrubber whose waiting moves a fake clock."""
+    """A scrubber whose waits advance a fake clock."""
 
-    def __init__(self, store: FileStore | MemoryStore, folder: Path, period_s: float = PERIOD_S) -> None:
+    def __init__(self, store: FileStore | MemoryStore, directory: Path, period_s: float = PERIOD_S) -> None:
         self.clock = FakeClock()
         self.busy_streams = 0
-        self.scrubber = self.make(store, folder, period_s)
+        self.scrubber = self.make(store, directory, period_s)
 
-    def make(self, store: FileStore | MemoryStore, folder: Path, period_s: float = PERIOD_S) -> Scrubber:
+    def make(self, store: FileStore | MemoryStore, directory: Path, period_s: float = PERIOD_S) -> Scrubber:
         return Scrubber(
             store,
-            PositionFiles(lambda: [folder]),
+            PositionFiles(lambda: [directory]),
             period_s=period_s,
             rate=RATE,
             active_streams=lambda: self.busy_streams,
@@ -45,8 +45,8 @@ class Scrubbing:
         return stop.is_set()
 
 
-def lap_of(store: FileStore | MemoryStore, folder: Path) -> int:
-    return Scrubbing(store, folder).scrubber.run_once()
+def lap_of(store: FileStore | MemoryStore, directory: Path) -> int:
+    return Scrubbing(store, directory).scrubber.run_once()
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def disk(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def store(disk: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FileStore]:
-    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # power cuts are not in question here
+    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # durability is not under test
     opened = FileStore([disk], "test", disk_reserve=0, fsync=False, volume_chunk_max=0)
     yield opened
     opened.close()
@@ -69,12 +69,12 @@ def memory() -> Iterator[MemoryStore]:
     opened.close()
 
 
-def heat(store: FileStore, handle: ChunkHandle) -> None:
-    """Read a replica, so that its descriptor is kept open."""
+def cache_descriptor(store: FileStore, handle: ChunkHandle) -> None:
+    """Read a replica, so that its descriptor is cached."""
     assert content(store, handle) == DATA
 
 
-# --- what it finds ------------------------------------------------------------------------------------------
+# --- detection ---- ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_warm", [False, True], ids=["cold", "held open"])
@@ -89,25 +89,25 @@ def heat(store: FileStore, handle: ChunkHandle) -> None:
     ],
     ids=["data", "trailer", "cut off", "emptied", "removed"],
 )
-def test_every_damage_is_found_told_and_never_served(
+def test_all_corruption_is_detected_reported_and_never_served(
     store: FileStore, disk: Path, harm: Callable[[Path], None], is_warm: bool
 ) -> None:
-    sound, bad = put(store).handle, put(store).handle
+    intact, bad = put(store).handle, put(store).handle
     store.changes.acknowledge(store.changes.batch(10))
     if is_warm:
-        heat(store, bad)
+        cache_descriptor(store, bad)
     path = path_of(disk, bad)
     harm(path)
     was_there = path.exists()
     assert lap_of(store, disk) == 1
-    assert store.handles() == [sound]
+    assert store.handles() == [intact]
     assert store.changes.batch(10).corrupt == (bad,)
     assert len(quarantined(disk)) == was_there
     assert store.disks()[0].quarantined_count == was_there
     assert lap_of(store, disk) == 0
 
 
-def test_sound_replicas_stay_and_are_counted(store: FileStore, disk: Path) -> None:
+def test_intact_replicas_are_kept_and_counted(store: FileStore, disk: Path) -> None:
     handles = [put(store).handle for _ in range(3)]
     scrubbing = Scrubbing(store, disk)
     assert scrubbing.scrubber.run_once() == 0
@@ -118,19 +118,17 @@ def test_sound_replicas_stay_and_are_counted(store: FileStore, disk: Path) -> No
     assert status.last_lap_ms == scrubbing.clock.wall_ms()
 
 
-def test_disk_is_read_and_not_what_memory_holds_of_it(
-    store: FileStore, disk: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_scrub_bypasses_the_page_cache(store: FileStore, disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     put(store)
     dropped: list[tuple[int, int]] = []
     monkeypatch.setattr("dfs.chunk.scrubber.drop_pages", lambda _fd, offset, size: dropped.append((offset, size)))
     assert lap_of(store, disk) == 0
-    assert dropped == [(0, len(DATA)), (0, len(DATA))], "before it is read, and after"
+    assert dropped == [(0, len(DATA)), (0, len(DATA))], "pages are dropped before and after the read"
     store.verify(store.handles()[0])
-    assert len(dropped) == 2, "a reader's word is checked as fast as can be"
+    assert len(dropped) == 2, "verification on request may use the page cache"
 
 
-def test_failed_disk_does_not_end_the_lap(store: FileStore, disk: Path) -> None:
+def test_failed_disk_does_not_abort_the_pass(store: FileStore, disk: Path) -> None:
     handles = [put(store).handle for _ in range(3)]
     scrubbing = Scrubbing(store, disk)
     store.data_disks[0].fail("it smokes")
@@ -138,10 +136,10 @@ def test_failed_disk_does_not_end_the_lap(store: FileStore, disk: Path) -> None:
     assert store.changes.batch(10).removed == tuple(handles)
 
 
-# --- its pace -----------------------------------------------------------------------------------------------
+# --- rate limiting ------------------------------------------------------------------------------------------
 
 
-def test_rate_is_kept(memory: MemoryStore, tmp_path: Path) -> None:
+def test_rate_limit_is_respected(memory: MemoryStore, tmp_path: Path) -> None:
     for _ in range(10):
         put(memory, bytes(RATE))
     scrubbing = Scrubbing(memory, tmp_path)
@@ -151,7 +149,7 @@ def test_rate_is_kept(memory: MemoryStore, tmp_path: Path) -> None:
     assert lasted_s == pytest.approx(10 * (RATE + FILE_COST) / RATE, abs=1.5)
 
 
-def test_busy_server_is_left_alone_but_not_for_ever(memory: MemoryStore, tmp_path: Path) -> None:
+def test_scrubber_yields_to_load_for_a_bounded_time(memory: MemoryStore, tmp_path: Path) -> None:
     put(memory)
     for streams, waits_s in ((BUSY_STREAMS - 1, 0.0), (BUSY_STREAMS, BUSY_WAIT_MAX_S)):
         scrubbing = Scrubbing(memory, tmp_path)
@@ -162,7 +160,7 @@ def test_busy_server_is_left_alone_but_not_for_ever(memory: MemoryStore, tmp_pat
         assert scrubbing.scrubber.status().verified_count == 1
 
 
-def test_rate_that_is_too_low_for_the_period_is_said(
+def test_rate_too_low_for_the_period_is_logged(
     memory: MemoryStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     put(memory, bytes(RATE))
@@ -170,10 +168,10 @@ def test_rate_that_is_too_low_for_the_period_is_said(
     assert "scrub_rate_too_low" in [record.message for record in caplog.records]
 
 
-# --- its laps -----------------------------------------------------------------------------------------------
+# --- scheduling ---------------------------------------------------------------------------------------------
 
 
-def test_next_lap_begins_a_period_after_the_last_one_began_restarts_or_not(memory: MemoryStore, tmp_path: Path) -> None:
+def test_next_pass_starts_one_period_later_across_restarts(memory: MemoryStore, tmp_path: Path) -> None:
     put(memory, bytes(RATE))
     scrubbing = Scrubbing(memory, tmp_path)
     assert scrubbing.scrubber.due_in_s() == 0.0
@@ -182,12 +180,12 @@ def test_next_lap_begins_a_period_after_the_last_one_began_restarts_or_not(memor
         assert scrubber.due_in_s() == pytest.approx(PERIOD_S, abs=2.0)
         assert scrubber.status().last_lap_ms > 0
     scrubbing.clock.step_wall(-(10**6))
-    assert scrubbing.scrubber.due_in_s() == PERIOD_S, "a clock that was set back costs one period at most"
+    assert scrubbing.scrubber.due_in_s() == PERIOD_S, "a backward clock step delays by at most one period"
     scrubbing.clock.advance(PERIOD_S)
     assert scrubbing.scrubber.due_in_s() == 0.0
 
 
-def test_restart_goes_on_where_the_lap_was(memory: MemoryStore, tmp_path: Path) -> None:
+def test_restart_resumes_the_pass(memory: MemoryStore, tmp_path: Path) -> None:
     handles = sorted(put(memory).handle for _ in range(5))
     scrubbing = Scrubbing(memory, tmp_path)
     verified: list[ChunkHandle] = []
@@ -203,7 +201,7 @@ def test_restart_goes_on_where_the_lap_was(memory: MemoryStore, tmp_path: Path) 
 
     memory.verify = counted  # type: ignore[method-assign]
     scrubbing.scrubber.run(stop)
-    assert verified == handles[:2], "the stop broke the third one off"
+    assert verified == handles[:2], "the stop interrupted the third replica"
     again = scrubbing.make(memory, tmp_path)
     assert again.due_in_s() == 0.0
     again.run_once()
@@ -214,7 +212,7 @@ def test_restart_goes_on_where_the_lap_was(memory: MemoryStore, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("text", ["", "{", '{"verified":"zz"}', '{"verified":5}', "x" * 10_000])
-def test_unreadable_position_means_a_new_lap(memory: MemoryStore, tmp_path: Path, text: str) -> None:
+def test_unreadable_position_starts_a_new_pass(memory: MemoryStore, tmp_path: Path, text: str) -> None:
     (tmp_path / POSITION_FILE).write_text(text)
     put(memory)
     scrubbing = Scrubbing(memory, tmp_path)
@@ -223,9 +221,7 @@ def test_unreadable_position_means_a_new_lap(memory: MemoryStore, tmp_path: Path
     assert scrubbing.scrubber.status().verified_count == 1
 
 
-def test_youngest_position_of_all_disks_counts_and_an_unwritable_one_does_no_harm(
-    memory: MemoryStore, tmp_path: Path
-) -> None:
+def test_newest_position_wins_and_write_errors_are_ignored(memory: MemoryStore, tmp_path: Path) -> None:
     disks = [tmp_path / "a", tmp_path / "b", tmp_path / "gone"]
     for disk in disks[:2]:
         disk.mkdir()
@@ -237,7 +233,7 @@ def test_youngest_position_of_all_disks_counts_and_an_unwritable_one_does_no_har
     assert files.load() == position
 
 
-def test_scrubbing_that_is_off_verifies_nothing_and_says_so(
+def test_disabled_scrubber_verifies_nothing_and_warns(
     memory: MemoryStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     put(memory)
@@ -247,21 +243,19 @@ def test_scrubbing_that_is_off_verifies_nothing_and_says_so(
     assert "scrubbing_off" in [record.message for record in caplog.records]
 
 
-def test_a_replica_that_cannot_be_verified_for_a_bug_keeps_the_lap_from_no_other(
-    memory: MemoryStore, tmp_path: Path
-) -> None:
+def test_exception_on_one_replica_does_not_abort_the_pass(memory: MemoryStore, tmp_path: Path) -> None:
     first, *others = sorted(put(memory).handle for _ in range(3))
     verified, verify = [], memory.verify
 
-    def stumble(handle: ChunkHandle, pace: Callable[[int], None] | None = None) -> bool:
+    def raise_bug(handle: ChunkHandle, pace: Callable[[int], None] | None = None) -> bool:
         if handle == first:
             raise ZeroDivisionError
         verified.append(handle)
         return verify(handle, pace)
 
-    memory.verify = stumble  # type: ignore[method-assign]
+    memory.verify = raise_bug  # type: ignore[method-assign]
     scrubber = Scrubbing(memory, tmp_path).scrubber
     assert scrubber.run_once() == 0
     assert verified == others
     assert scrubber.status().verified_count == 2
-    assert scrubber.status().last_lap_ms != 0, "the lap ended"
+    assert scrubber.status().last_lap_ms != 0, "the pass finished"

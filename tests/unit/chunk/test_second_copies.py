@@ -1,4 +1,4 @@
-"""Is a second copy of a chunk that a server held before, or gets again, taken for what it is?"""
+"""Tests for duplicate replicas on one server, and for chunks that are re-replicated to a server that had them."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ WAIT_S = 30.0
 
 
 @pytest.mark.parametrize("size", [1000, 300_000], ids=["in a volume", "in a file"])
-def test_a_copy_that_came_while_its_damaged_former_life_was_read_is_kept(tmp_path: Path, size: int) -> None:
-    """The scrubber reads slowly: a reader finds the damage first, and the leader has the chunk copied here again."""
+def test_new_replica_survives_a_late_scrub_result_for_its_predecessor(tmp_path: Path, size: int) -> None:
+    """During a slow scrub, a reader finds the corruption first and the chunk is re-replicated to this server."""
     with closing(FileStore([tmp_path / "a"], "test", disk_reserve=0, fsync=False)) as store:
         data = os.urandom(size)
         handle = put(store, data).handle
@@ -41,10 +41,10 @@ def test_a_copy_that_came_while_its_damaged_former_life_was_read_is_kept(tmp_pat
         assert content(store, handle) == data
 
 
-def test_a_copy_that_comes_while_a_replica_is_removed_that_was_just_published_waits(
+def test_new_replica_waits_for_the_deletion_of_a_just_published_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its writer ends meanwhile; the file that is removed would be that of the next copy."""
+    """The first writer finishes during the deletion, which would otherwise unlink the new replica's file."""
     begun, go_on, threads = threading.Event(), threading.Event(), list[threading.Thread]()
     with closing(FileStore([tmp_path / "a"], "test", disk_reserve=0, fsync=False)) as store:
         add, unlink, data = store.add, Path.unlink, os.urandom(300_000)
@@ -75,10 +75,8 @@ def test_a_copy_that_comes_while_a_replica_is_removed_that_was_just_published_wa
         assert content(store, handle) == data
 
 
-def test_a_file_that_could_not_be_discarded_does_not_cost_the_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Some full file systems need room to remove; then the chunk is copied here again."""
+def test_failed_discard_does_not_fail_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On some full file systems unlink fails. The chunk is later copied to this server again."""
     with closing(FileStore([tmp_path / "a"], "test", disk_reserve=0, fsync=False)) as store:
         handle, data = new_chunk_handle(), os.urandom(300_000)
 
@@ -95,10 +93,8 @@ def test_a_file_that_could_not_be_discarded_does_not_cost_the_disk(
         assert content(store, handle) == data
 
 
-def test_a_disk_that_returns_with_chunks_that_were_copied_meanwhile_costs_no_sync_for_each(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With a million of them the whole server would be away for hours."""
+def test_duplicates_on_a_returning_disk_are_deleted_in_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a million duplicates, one fsync each would keep the server offline for hours."""
     first, second, free = tmp_path / "a", tmp_path / "b", {"a": 1, "b": 10**9}
 
     def opened(*, fsync: bool) -> FileStore:
@@ -122,13 +118,13 @@ def test_a_disk_that_returns_with_chunks_that_were_copied_meanwhile_costs_no_syn
         for handle in handles:
             store.delete(handle)
     with closing(opened(fsync=True)) as store:
-        assert store.handles() == [], "nothing deleted came back"
+        assert store.handles() == [], "no deleted replica reappeared"
 
 
-def test_a_disk_that_returns_with_chunks_that_were_copied_meanwhile_drives_no_damaged_one_out_of_its_quarantine(
+def test_duplicates_on_a_returning_disk_do_not_evict_quarantined_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That may be all that is left of a file."""
+    """A quarantined replica may be all that remains of a file."""
     monkeypatch.setattr(disk_module, "QUARANTINE_FILES_MAX", 3)
     disks = [tmp_path / "a", tmp_path / "b"]
     with closing(FileStore(disks, "test", disk_reserve=0, fsync=False)) as store:
@@ -146,10 +142,8 @@ def test_a_disk_that_returns_with_chunks_that_were_copied_meanwhile_drives_no_da
     assert [quarantined(disk) for disk in disks] == [["the last copy.0"]] * 2
 
 
-def test_no_second_copy_goes_before_it_is_known_which_disks_work(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The first copies are on a disk whose volumes cannot be read, which a start finds out last."""
+def test_duplicates_are_kept_until_all_disks_are_scanned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The indexed replicas are on a disk whose volumes are unreadable, which startup discovers last."""
     disks, load = [tmp_path / "a", tmp_path / "b"], VolumeSet.load
     with closing(FileStore(disks, "test", disk_reserve=0, fsync=False)) as store:
         handles = [put(store, bytes(300_000)).handle for _ in range(8)]

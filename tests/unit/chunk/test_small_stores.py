@@ -1,4 +1,4 @@
-"""Do small chunks keep their promises whose writers share the syncs of a disk, also while it hangs?"""
+"""Tests for small chunk writes that share fsyncs, including while the disk hangs."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import pytest
 
 from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.volumes.volumes import VolumeSet
+from dfs.clock import NOW
 from dfs.errors import ChunkCorrupt, ChunkExists, DfsError, DiskFull, InvalidArgument, TokenInvalid
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.auth import Rights, joint_handle
@@ -23,7 +24,7 @@ from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, read
 
 
 class SlowDisk:
-    """Every sync waits until it is let."""
+    """Blocks every fsync until the test releases it."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.free = threading.Event()
@@ -68,34 +69,33 @@ def send(channel: Channel, data: bytes, handle: ChunkHandle | None = None) -> Ch
     return handle
 
 
-def hear(channel: Channel) -> WriteChunkReply:
+def receive_ack(channel: Channel) -> WriteChunkReply:
     received = channel.receive(soon())
     assert received.request_id == 7
     return expect(received.message, WriteChunkReply)
 
 
-def test_no_word_is_given_before_the_sync(server: LoopbackChunkServer, channels: list[Channel], disk: SlowDisk) -> None:
+def test_no_ack_before_fsync(server: LoopbackChunkServer, channels: list[Channel], disk: SlowDisk) -> None:
     disk.free.clear()
     handles = [send(channel, b"data") for channel in channels[:4]]
-    wait_until(lambda: disk.waiting == 1, 20, "a sync is under way")
-    assert not any(channel.wait_readable(soon(0.05)) for channel in channels[:4])
+    wait_until(lambda: disk.waiting == 1 and server.service.active_streams == 4, 20, "all writes wait for the fsync")
+    assert not any(channel.wait_readable(NOW) for channel in channels[:4])
     assert [server.store.replica(handle) for handle in handles] == [None] * 4
-    assert server.service.active_streams >= 1
     disk.free.set()
     for channel, handle in zip(channels[:4], handles, strict=True):
-        hear(channel)
+        receive_ack(channel)
         assert server.store.replica(handle) is not None
 
 
-def test_a_hung_disk_holds_up_nobody_who_wants_something_else(
+def test_hung_disk_does_not_block_unrelated_requests(
     server: LoopbackChunkServer, channels: list[Channel], disk: SlowDisk
 ) -> None:
     held = send(channels[0], b"held")
-    hear(channels[0])
+    receive_ack(channels[0])
     before = disk.count
     disk.free.clear()
     handles = []
-    for number, channel in enumerate(channels[:6], 1):  # one after the other: each finds the ones before it hanging
+    for number, channel in enumerate(channels[:6], 1):  # sequentially, so that each queues behind the earlier ones
         handles.append(send(channel, b"waits"))
         wait_until(lambda: server.service.active_streams == number, 20, "it is taken")  # noqa: B023
     assert isinstance(channels[6].call(Ping(), soon()), Pong)
@@ -104,12 +104,12 @@ def test_a_hung_disk_holds_up_nobody_who_wants_something_else(
         assert isinstance(late.call(Ping(), soon()), Pong)
     disk.free.set()
     for channel in channels[:6]:
-        hear(channel)
+        receive_ack(channel)
     assert all(server.store.replica(handle) is not None for handle in handles)
-    assert disk.count - before <= 4, "those that came while the disk hung share their syncs"
+    assert disk.count - before <= 4, "writes that arrived during the hang share fsyncs"
 
 
-def test_refused_chunks_leave_nothing_and_the_connection_stays_usable(
+def test_rejected_chunks_leave_no_data_and_the_connection_survives(
     server: LoopbackChunkServer, channels: list[Channel]
 ) -> None:
     channel, handle = channels[0], new_chunk_handle()
@@ -117,7 +117,7 @@ def test_refused_chunks_leave_nothing_and_the_connection_stays_usable(
     def refused(request: StoreChunk, data: bytes = b"data") -> DfsError:
         channel.send(request, soon(), request_id=7, payload=data)
         with pytest.raises(DfsError) as caught:
-            hear(channel)
+            receive_ack(channel)
         return caught.value
 
     good = request_of(b"data", handle)
@@ -135,7 +135,7 @@ def test_refused_chunks_leave_nothing_and_the_connection_stays_usable(
     server.free = None
     assert server.store.handles() == []
     send(channel, b"data", handle)
-    hear(channel)
+    receive_ack(channel)
     assert isinstance(refused(good), ChunkExists)
     assert isinstance(channel.call(Ping(), soon()), Pong)
 
@@ -152,26 +152,24 @@ def store_many(channel: Channel, request: StoreMany, data: bytes) -> set[ChunkHa
     return set(expect(received.message, StoreManyReply).handles)
 
 
-def test_many_chunks_of_one_message_are_durable_after_one_sync(
-    server: LoopbackChunkServer, channels: list[Channel], disk: SlowDisk
-) -> None:
+def test_batch_is_durable_after_one_fsync(server: LoopbackChunkServer, channels: list[Channel], disk: SlowDisk) -> None:
     contents = [bytes([number]) * number for number in range(1, 200)]
     request, handles = many_of(*contents)
     disk.free.clear()
     channels[0].send(request, soon(), request_id=7, payload=b"".join(contents))
     wait_until(lambda: disk.waiting == 1, 20, "a sync is under way")
-    assert not channels[0].wait_readable(soon(0.05))
+    assert not channels[0].wait_readable(NOW)
     assert server.store.handles() == []
     disk.free.set()
     assert set(expect(channels[0].receive(soon()).message, StoreManyReply).handles) == set(handles)
     assert disk.count == 1
     for handle, data in zip(handles, contents, strict=True):
         assert read(channels[1], handle, 0, len(data))[1] == data
-    assert store_many(channels[0], request, b"".join(contents)) == set(handles), "they are here already"
+    assert store_many(channels[0], request, b"".join(contents)) == set(handles), "they are already stored"
     assert disk.count == 1
 
 
-def test_a_replica_that_was_damaged_since_an_earlier_message_is_stored_anew(
+def test_repeated_batch_replaces_a_corrupt_replica(
     server: LoopbackChunkServer, channels: list[Channel], tmp_path: Path
 ) -> None:
     data = b"these bytes are only here soon"
@@ -183,11 +181,11 @@ def test_a_replica_that_was_damaged_since_an_earlier_message_is_stored_anew(
     assert read(channels[1], handles[0], 0, len(data))[1] == data
 
 
-def test_what_is_wrong_with_one_of_many_chunks_stops_no_other(
+def test_invalid_chunk_does_not_fail_the_rest_of_the_batch(
     server: LoopbackChunkServer, channels: list[Channel]
 ) -> None:
     held = send(channels[0], b"other")
-    hear(channels[0])
+    receive_ack(channels[0])
     request, handles = many_of(b"good", b"poor", b"fine")
     chunks = (*request.chunks, ReplicaReport(held, 4, crc32c(b"last")))
     request = StoreMany(chunks, token(joint_handle(chunk.handle for chunk in chunks), Rights.WRITE))
@@ -196,9 +194,7 @@ def test_what_is_wrong_with_one_of_many_chunks_stops_no_other(
     assert set(server.store.handles()) == {held, handles[0], handles[2]}
 
 
-def test_many_chunks_that_nobody_allowed_or_that_cannot_be_are_refused(
-    server: LoopbackChunkServer, channels: list[Channel]
-) -> None:
+def test_unauthorized_or_malformed_batch_is_rejected(server: LoopbackChunkServer, channels: list[Channel]) -> None:
     request, _ = many_of(b"data", b"more")
     others, _ = many_of(b"data", b"more", rights=Rights.READ)
     none, _ = many_of()

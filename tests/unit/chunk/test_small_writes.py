@@ -1,4 +1,4 @@
-"""Does a small chunk that comes as one message reach all servers of its chain, or none?"""
+"""Tests that a small chunk sent in one message reaches all servers of its chain or none."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from tests.support.in_process.chunk_server import (
 
 @pytest.fixture
 def servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[LoopbackChunkServer]]:
-    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # power cuts are not in question here
+    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # durability is not under test
     with loopback_servers(tmp_path, "a", "b", "c") as servers:
         yield servers
 
 
 @pytest.fixture
 def channel(servers: list[LoopbackChunkServer]) -> Iterator[Channel]:
-    """A client's connection to the first server."""
+    """Return a client connection to the first server."""
     with Channel.connect(servers[0].address, KEY, soon(), bulk=True) as connected:
         yield connected
 
@@ -85,7 +85,7 @@ def test_small_chunk_goes_through_the_chain_in_one_message(
     assert [server.connections for server in servers] == [3, 2, 2]
 
 
-def test_refused_small_chunks_leave_nothing_and_the_connection_stays_usable(
+def test_rejected_small_chunks_leave_no_data_and_the_connection_survives(
     servers: list[LoopbackChunkServer], channel: Channel
 ) -> None:
     handle = new_chunk_handle()
@@ -109,7 +109,7 @@ def test_refused_small_chunks_leave_nothing_and_the_connection_stays_usable(
     assert all(server.store.verify(handle) for server in servers)
 
 
-def test_small_chunk_whose_chain_is_cut_leaves_nothing_and_names_who_failed(
+def test_broken_chain_leaves_no_data_and_names_the_failed_server(
     servers: list[LoopbackChunkServer], channel: Channel
 ) -> None:
     servers[1].close()
@@ -131,13 +131,13 @@ def test_chunk_too_large_for_one_message_is_refused_before_it_is_read(
     assert servers[0].store.handles() == []
 
 
-def test_small_chunk_that_finds_no_turn_is_refused_and_the_next_one_works(
+def test_small_chunk_is_rejected_without_a_slot_and_the_next_succeeds(
     servers: list[LoopbackChunkServer], channel: Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams_module, "STREAM_WAIT_S", 0.01)
     turns = streams_module.Streams("chunk writes", 1, 4 * BLOCK_SIZE)
     monkeypatch.setattr(servers[0].service, "_writes", turns)
-    with turns.turn():
+    with turns.slot():
         send_small(channel, servers, b"data", new_chunk_handle())
         assert isinstance(refusal(channel), Overloaded)
     store_small(channel, servers, b"data")

@@ -1,7 +1,7 @@
-"""Does a store with volumes and files do what a dictionary does, whatever call of the system fails or ends it?
+"""Model-based test of FileStore against a dictionary, with system call failures and crashes injected.
 
-What is judged after every step: the bytes of all replicas, the count, and that the reported changes lead a leader, who
-adds them up, to exactly what is held.
+After every step, the test checks the content of all replicas, their count, and that a leader applying the reported
+changes ends up with exactly the stored replicas.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from dfs.chunk.store import FileStore
 from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError
 from dfs.ids import ChunkHandle, new_chunk_handle
 
-SMALL_MAX = 1000  # bytes of a chunk that goes into a volume
-LIVES = 12  # of one process after the other
-STEPS_MAX = 30  # in one life
+SMALL_MAX = 1000  # largest chunk stored in a volume
+INCARNATIONS = 12  # consecutive process incarnations
+STEPS_MAX = 30  # per incarnation
 
 
 class Killed(BaseException):
-    """The process ends here."""
+    """Simulates the death of the process."""
 
 
 def roomy(_path: Path) -> Space:
@@ -36,7 +36,7 @@ def roomy(_path: Path) -> Space:
 
 
 class Faults:
-    """Lets the n-th call of the system from now end the process (`code` 0) or fail."""
+    """Makes the n-th next system call fail, or kill the process if `code` is 0."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.left: int | None = None
@@ -68,13 +68,13 @@ class Faults:
 
 @dataclass
 class Model:
-    """What must be there (`held`), what may be (`maybe`), and what the leader believes (`told`)."""
+    """The reference model: replicas that must exist (`held`), may exist (`maybe`), and were reported (`reported`)."""
 
     held: dict[ChunkHandle, bytes] = field(default_factory=dict)
     maybe: dict[ChunkHandle, bytes] = field(default_factory=dict)
-    rotten: set[ChunkHandle] = field(default_factory=set)  # damaged on disk: may come back, is never served
+    corrupted: set[ChunkHandle] = field(default_factory=set)  # corrupted on disk: may reappear, but is never served
     gone: list[ChunkHandle] = field(default_factory=list)
-    told: set[ChunkHandle] = field(default_factory=set)
+    reported: set[ChunkHandle] = field(default_factory=set)
 
 
 @contextmanager
@@ -103,8 +103,8 @@ def read(store: FileStore, handle: ChunkHandle) -> bytes:
         return data
 
 
-def rot(store: FileStore, handle: ChunkHandle) -> None:
-    """Change a byte of a replica on the disk."""
+def corrupt(store: FileStore, handle: ChunkHandle) -> None:
+    """Corrupt one byte of a replica on disk."""
     with store.open(handle) as replica:
         path, offset = Path(f"/proc/self/fd/{replica.fd}").resolve(), replica.start
     data = bytearray(path.read_bytes())
@@ -115,17 +115,17 @@ def rot(store: FileStore, handle: ChunkHandle) -> None:
 
 
 def step(store: FileStore, model: Model, rng: random.Random, faults: Faults) -> None:
-    kind = rng.choice(["put"] * 5 + ["delete"] * 4 + ["compact", "rot"])
+    kind = rng.choice(["put"] * 5 + ["delete"] * 4 + ["compact", "corrupt"])
     handle = rng.choice(list(model.held)) if model.held and kind != "put" else new_chunk_handle()
     if kind == "put" and model.gone and rng.random() < 0.3:
         handle = model.gone.pop(rng.randrange(len(model.gone)))
     data = rng.randbytes(rng.randrange(1, SMALL_MAX if rng.random() < 0.8 else 3 * SMALL_MAX))
-    if kind == "rot" and model.held:
-        rot(store, handle)
-        model.rotten.add(handle)
+    if kind == "corrupt" and model.held:
+        corrupt(store, handle)
+        model.corrupted.add(handle)
         del model.held[handle]
     if kind == "delete" and model.held:
-        model.maybe[handle] = model.held.pop(handle)  # until its end is told
+        model.maybe[handle] = model.held.pop(handle)  # undetermined until the deletion returns
     elif kind == "put":
         model.maybe[handle] = data
     faults.left = rng.randrange(12) if rng.random() < 0.4 else None
@@ -137,40 +137,40 @@ def step(store: FileStore, model: Model, rng: random.Random, faults: Faults) -> 
             store.delete(handle)
             model.maybe.pop(handle, None)
             model.gone.append(handle)
-        elif kind == "rot":
+        elif kind == "corrupt":
             with suppress(ChunkNotFound):
                 assert not store.verify(handle)
         else:
             store.compactor.run_once()
     except DfsError:
         if kind == "delete" and handle in model.maybe:
-            model.held[handle] = model.maybe.pop(handle)  # a deletion that failed did not happen
+            model.held[handle] = model.maybe.pop(handle)  # a failed deletion must have no effect
         assert kind != "put" or store.replica(handle) is None
     finally:
         faults.left = None
 
 
-def judge(store: FileStore, model: Model, *, is_new: bool) -> None:
-    for handle in list(model.rotten):
+def check_against_model(store: FileStore, model: Model, *, is_new: bool) -> None:
+    for handle in list(model.corrupted):
         if store.replica(handle) is not None:
             with suppress(ChunkNotFound):
                 assert not store.verify(handle)
         assert store.replica(handle) is None
     found = {handle: read(store, handle) for handle in store.handles()}
-    if is_new:  # whatever was in the balance is decided now
+    if is_new:  # a restart resolves all undetermined replicas
         for handle, data in model.maybe.items():
             if handle in found:
                 model.held[handle] = data
         model.maybe.clear()
-        model.told = set(found)
+        model.reported = set(found)
     assert found == model.held
     assert sum(disk.chunk_count for disk in store.disks()) == len(found)
     batch = store.changes.batch(10_000)
-    model.told |= {replica.handle for replica in batch.added}
-    model.told -= set(batch.removed)
-    assert set(batch.corrupt) <= model.rotten
+    model.reported |= {replica.handle for replica in batch.added}
+    model.reported -= set(batch.removed)
+    assert set(batch.corrupt) <= model.corrupted
     store.changes.acknowledge(batch)
-    assert model.told == set(found)
+    assert model.reported == set(found)
 
 
 @pytest.mark.parametrize("code", [0, errno.EMFILE, errno.ENOSPC], ids=["killed", "no descriptor", "no space"])
@@ -183,25 +183,25 @@ def test_store_agrees_with_a_dictionary_through_faults(
     faults = Faults(monkeypatch)
     faults.code = code
     rng, model = random.Random(seed), Model()
-    for _ in range(LIVES):
+    for _ in range(INCARNATIONS):
         with opened(tmp_path / "a") as store:
-            judge(store, model, is_new=True)
+            check_against_model(store, model, is_new=True)
             try:
                 for _ in range(rng.randrange(STEPS_MAX)):
                     step(store, model, rng, faults)
-                    judge(store, model, is_new=False)
+                    check_against_model(store, model, is_new=False)
             except Killed:
                 continue
     assert faults.count > 3
 
 
-def test_read_of_rotten_replica_is_refused_by_its_reader_only(tmp_path: Path) -> None:
-    """The model's own instrument: a byte changed by `rot` is found by `verify`."""
+def test_verify_detects_corruption_injected_by_the_model(tmp_path: Path) -> None:
+    """Checks the test harness itself: `verify` detects a byte changed by `corrupt`."""
     with opened(tmp_path / "a") as store:
         for size in (100, 3 * SMALL_MAX):
             handle = new_chunk_handle()
             put(store, handle, bytes(size))
-            rot(store, handle)
+            corrupt(store, handle)
             assert not store.verify(handle)
             with pytest.raises((ChunkNotFound, ChunkCorrupt)):
                 store.open(handle)

@@ -1,4 +1,4 @@
-"""Is the order of a tail right, is nothing taken twice, and does its file survive a cut at any byte?"""
+"""Tests for record ordering, deduplication and the recovery of a tail file truncated at any byte."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def ledger(size_max: int = 10_000, *known: AppenderState) -> Ledger:
 # --- the ledger
 
 
-def test_records_of_all_appenders_stand_one_after_the_other() -> None:
+def test_records_of_all_appenders_are_contiguous() -> None:
     tail = ledger()
     assert tail.admit(group(A, 1, 10, 20)).offsets == (BASE, BASE + 10)
     assert tail.admit(group(B, 1, 5)).offsets == (BASE + 30,)
@@ -73,14 +73,14 @@ def test_records_of_all_appenders_stand_one_after_the_other() -> None:
     assert tail.length == 42
 
 
-def test_a_repeated_group_gets_its_first_offsets_and_takes_no_room() -> None:
+def test_retried_group_gets_its_original_offsets_and_uses_no_space() -> None:
     tail = ledger()
     first = tail.admit(group(A, 1, 10, 20))
     again = tail.admit(group(A, 1, 10, 20))
     assert (again.offsets, again.fresh, again.skipped, tail.length) == (first.offsets, None, 2, 30)
 
 
-def test_a_group_that_is_partly_known_adds_only_the_rest() -> None:
+def test_partly_duplicate_group_appends_only_the_new_records() -> None:
     tail = ledger()
     tail.admit(group(A, 1, 10, 20))
     partly = tail.admit(group(A, 2, 20, 30))
@@ -100,25 +100,25 @@ def test_a_gap_and_an_unknown_appender_are_refused_and_change_nothing() -> None:
     assert tail.admit(group(A, 2, 10)).offsets == (BASE + 10,)
 
 
-def test_what_is_known_from_earlier_tails_is_recognised() -> None:
+def test_duplicates_from_earlier_tails_are_recognised() -> None:
     tail = ledger(10_000, AppenderState(A, 7, (300, 400)))
     assert tail.admit(group(A, 6, 10, 20)).offsets == (300, 400)
     assert tail.admit(group(A, 7, 20, 30)).offsets == (400, BASE)
     assert tail.changed() == (AppenderState(A, 8, (400, BASE)),)
     with pytest.raises(Conflict):
-        tail.admit(group(A, 2, 10))  # acknowledged long ago: its place is not kept, but it is no new record either
+        tail.admit(group(A, 2, 10))  # already acknowledged: its offset is gone, but it is still a duplicate
 
 
-def test_a_full_tail_takes_nothing_of_a_group_that_does_not_fit() -> None:
+def test_group_that_does_not_fit_is_rejected_entirely() -> None:
     tail = ledger(100)
     tail.admit(group(A, 1, 60))
     with pytest.raises(TailClosed) as refusal:
         tail.admit(group(A, 2, 20, 21))
-    assert refusal.value.details == {"room": "41"}, "what the next tail must be able to take"
+    assert refusal.value.details == {"room": "41"}, "the space that the next tail must provide"
     with pytest.raises(LimitExceeded):
-        tail.admit(group(A, 2, *[2_500] * 5))  # no tail would ever take it: to ask for the next one would never end
+        tail.admit(group(A, 2, *[2_500] * 5))  # fits in no tail, so requesting a new one would loop forever
     assert tail.admit(group(A, 2, 40)).offsets == (BASE + 60,)
-    assert tail.admit(group(A, 2, 40)).offsets == (BASE + 60,), "also a full tail answers what was there"
+    assert tail.admit(group(A, 2, 40)).offsets == (BASE + 60,), "a full tail still answers duplicates"
 
 
 def test_acknowledged_offsets_are_forgotten_and_the_others_kept() -> None:
@@ -128,7 +128,7 @@ def test_acknowledged_offsets_are_forgotten_and_the_others_kept() -> None:
     assert tail.changed() == (AppenderState(A, 4, (BASE + 2, BASE + 3)),)
 
 
-def test_a_closed_appender_is_dropped_unless_it_goes_on() -> None:
+def test_closed_appender_is_dropped_unless_it_appends_again() -> None:
     tail = ledger(10_000, AppenderState(B, 3, ()))
     tail.admit(group(A, 1, 10))
     tail.admit(group(A, 2, closing=True))
@@ -139,13 +139,13 @@ def test_a_closed_appender_is_dropped_unless_it_goes_on() -> None:
     assert (tail.changed(), tail.closed()) == ((AppenderState(A, 2, (BASE + 10,)),), (B,))
 
 
-def test_an_appender_is_told_its_last_record() -> None:
+def test_appender_receives_its_last_sequence_number() -> None:
     tail = ledger(10_000, AppenderState(A, 3, ()))
     assert tail.admit(group(A, 1)).last_sequence == 3
     assert tail.admit(group(B, 1)).last_sequence == 0
 
 
-def test_every_bound_of_the_table_holds() -> None:
+def test_deduplication_table_limits_are_enforced() -> None:
     tail = ledger(10_000_000)
     for refused in (
         RecordGroup(b"short", 1, 1, (1,), (0,)),
@@ -199,7 +199,7 @@ def test_a_tail_is_read_back_as_it_was_written(tmp_path: Path) -> None:
     assert {state.appender: state.last_sequence for state in log.ledger(half).changed()} == {A: 6, B: 5}
     with pytest.raises(ChunkCorrupt):
         log.content(half + 1)
-    assert (tmp_path / TAIL).read_bytes()[: len(content)] == content, "as a sealed replica has it"
+    assert (tmp_path / TAIL).read_bytes()[: len(content)] == content, "same layout as a sealed replica"
 
 
 def parts_of(path: Path) -> tuple[bytes, bytes]:
@@ -218,7 +218,7 @@ def put_together(path: Path, data: bytes, journal: bytes) -> Path:
     return path
 
 
-def test_a_journal_cut_at_any_byte_holds_exactly_the_rounds_before(tmp_path: Path) -> None:
+def test_journal_truncated_at_any_byte_keeps_the_complete_rounds(tmp_path: Path) -> None:
     filled(tmp_path / TAIL, 3)
     data, journal = parts_of(tmp_path / TAIL)
     whole = TailLog(tmp_path / TAIL, HANDLE)
@@ -228,15 +228,15 @@ def test_a_journal_cut_at_any_byte_holds_exactly_the_rounds_before(tmp_path: Pat
         try:
             found = TailLog(cut, HANDLE)
         except ChunkCorrupt:
-            assert ends == [0], "only a file without its beginning is damaged"
+            assert ends == [0], "only a missing initial frame counts as corruption"
             continue
         if found.length != ends[-1]:
             ends.append(found.length)
         assert found.content(found.length) == whole.content(found.length)
-    assert len(ends) == 4, "each round appears whole, with the last byte of its frame"
+    assert len(ends) == 4, "each round appears atomically, with the last byte of its frame"
 
 
-def test_a_round_whose_data_did_not_reach_the_disk_is_a_torn_end(tmp_path: Path) -> None:
+def test_round_with_missing_data_is_a_torn_write(tmp_path: Path) -> None:
     _, rounds, content = filled(tmp_path / TAIL, 3)
     data, journal = parts_of(tmp_path / TAIL)
     for size in range(rounds[-1].offset, len(data)):
@@ -244,28 +244,28 @@ def test_a_round_whose_data_did_not_reach_the_disk_is_a_torn_end(tmp_path: Path)
         assert found.content(found.length) == content[: rounds[-1].offset]
 
 
-def test_a_flipped_bit_is_a_torn_end_or_damage_but_never_other_bytes(tmp_path: Path) -> None:
+def test_flipped_bit_never_yields_wrong_data(tmp_path: Path) -> None:
     _, rounds, content = filled(tmp_path / TAIL, 3)
     both, bad = parts_of(tmp_path / TAIL), tmp_path / f"bad{TAIL_SUFFIX}"
     last = (rounds[-1].offset, len(both[1]) - len(encode_round(HANDLE, rounds[-1])))
     outcomes = set()
-    for part, position in [(which, place) for which in (0, 1) for place in range(0, len(both[which]), 3)]:
+    for part, position in [(which, location) for which in (0, 1) for location in range(0, len(both[which]), 3)]:
         pieces = [bytearray(both[0]), bytearray(both[1])]
         pieces[part][position] ^= 0x10
         try:
             found = TailLog(put_together(bad, *map(bytes, pieces)), HANDLE)
         except ChunkCorrupt:
             outcomes.add(("damage", part))
-            assert position < last[part], "in the last round nobody can tell"
+            assert position < last[part], "corruption in the last round looks like a torn write"
             continue
         outcomes.add(("torn", part))
-        assert position >= last[part], f"byte {position} of {part} rotted in a round that others follow"
+        assert position >= last[part], f"byte {position} of {part} is corrupt in a round that is not the last"
         assert found.content(found.length) == content[: rounds[-1].offset]
     assert outcomes == {("damage", 0), ("damage", 1), ("torn", 0), ("torn", 1)}
 
 
-def test_a_tail_of_the_first_format_is_still_read(tmp_path: Path) -> None:
-    """One that an earlier version left when it was stopped: all of it a journal, data behind each head."""
+def test_format_1_tail_is_still_readable(tmp_path: Path) -> None:
+    """In format 1, the whole file is the journal and the data follows each frame head."""
     _, rounds, content = filled(tmp_path / TAIL, 3)
     old = tmp_path / HANDLE.hex()
     start = msgspec.msgpack.encode((BASE, 100_000, 25_000, ((B, 2, (5,)),)))
@@ -285,14 +285,14 @@ def frame_of_format_1(head: bytes, data: bytes) -> bytes:
     return HANDLE + sizes + struct.pack("<I", crc32c(head, crc32c(sizes))) + head + data
 
 
-def test_a_newer_format_is_refused_by_name(tmp_path: Path) -> None:
+def test_newer_tail_format_is_named_in_the_error(tmp_path: Path) -> None:
     head = msgspec.msgpack.encode((BASE, 100_000, 25_000, (), FORMAT_VERSION + 1))
     put_together(tmp_path / TAIL, b"", encode_frame(HANDLE, head))
     with pytest.raises(VersionMismatch, match=f"format {FORMAT_VERSION + 1}"):
         TailLog(tmp_path / TAIL, HANDLE)
 
 
-def test_readers_get_whole_records_below_what_is_committed(tmp_path: Path) -> None:
+def test_readers_get_only_whole_committed_records(tmp_path: Path) -> None:
     file, rounds, content = filled(tmp_path / TAIL)
     committed = rounds[4].offset
     position = 0
@@ -303,17 +303,17 @@ def test_readers_get_whole_records_below_what_is_committed(tmp_path: Path) -> No
         position += len(data)
     assert position == committed
     start, lengths, _, data = file.read(45, committed, 1)
-    assert (start, lengths, data) == (30, [40], content[30:70]), "the record that holds the offset"
+    assert (start, lengths, data) == (30, [40], content[30:70]), "the record that contains the offset"
     assert file.read(committed, committed, 100)[1] == []
 
 
-def test_a_tail_is_made_once(tmp_path: Path) -> None:
+def test_tail_cannot_be_created_twice(tmp_path: Path) -> None:
     filled(tmp_path / TAIL)
     with pytest.raises(FileExistsError):
         filled(tmp_path / TAIL)
 
 
-def test_a_record_with_a_wrong_byte_is_refused_on_arrival() -> None:
+def test_corrupt_record_is_rejected_on_arrival() -> None:
     one = group(A, 1, 10, 20)
     check_records((one,), data_of(one))
     with pytest.raises(ChunkCorrupt):

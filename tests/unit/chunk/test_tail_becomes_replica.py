@@ -1,4 +1,4 @@
-"""Does the file of a tail become its sealed replica, whole, whatever cuts that short and wherever?"""
+"""Tests that sealing converts a tail into a complete replica, even if it is interrupted at any step."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ from dfs.testing.replicas import content, path_of
 HANDLE = ChunkHandle(bytes(range(16)))
 A = b"a" * 16
 RECORDS = [Random(number).randbytes(size) for number, size in enumerate((100, 2 * BLOCK_SIZE, 70_000, BLOCK_SIZE))]
-SEALED = len(b"".join(RECORDS[:3]))  # the last round is not sealed: it must not be seen in the replica
+SEALED = len(b"".join(RECORDS[:3]))  # excludes the last round, which must not appear in the replica
 CALLS = ("pwrite", "pwritev", "write", "ftruncate", "fdatasync", "fsync", "rename")
 
 
-class _CutError(Exception):
-    """The process ends here."""
+class _CrashError(Exception):
+    """Simulates the death of the process."""
 
 
 class Server:
-    """One start of a chunk server."""
+    """One incarnation of a chunk server."""
 
-    def __init__(self, folder: Path, volume_chunk_max: int = 0, probe: SpaceProbe = measure_space) -> None:
-        self.store = FileStore([folder], "test", disk_reserve=0, volume_chunk_max=volume_chunk_max, probe=probe)
+    def __init__(self, directory: Path, volume_chunk_max: int = 0, probe: SpaceProbe = measure_space) -> None:
+        self.store = FileStore([directory], "test", disk_reserve=0, volume_chunk_max=volume_chunk_max, probe=probe)
         self.tails = TailService(self.store.data_disks, self.store, cast(PeerConnections, None), lambda *_: None)
 
     def fill(self) -> None:
@@ -69,7 +69,7 @@ class Server:
         return cast(PublishTailReply, self.tails.reply(PublishTail(HANDLE, b"", length), b"")[0])
 
     def check_sealed(self, reply: PublishTailReply) -> None:
-        """Raise AssertionError unless the replica is there, whole, and nothing else once the leader gave its word."""
+        """Assert that the replica is complete, and that no other file remains after the leader drops the tail."""
         data = b"".join(RECORDS[:3])
         assert content(self.store, HANDLE) == data
         assert self.store.verify(HANDLE)
@@ -84,8 +84,8 @@ class Server:
 
 
 @contextmanager
-def started(folder: Path, **settings: Any) -> Iterator[Server]:
-    server = Server(folder, **settings)
+def started(directory: Path, **settings: Any) -> Iterator[Server]:
+    server = Server(directory, **settings)
     try:
         yield server
     finally:
@@ -93,8 +93,8 @@ def started(folder: Path, **settings: Any) -> Iterator[Server]:
 
 
 @contextmanager
-def cut_at(step: int, *, is_torn: bool, patch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """Yield the calls that change the disk; the one of that number fails for ever, or is done by half."""
+def crash_at(step: int, *, is_torn: bool, patch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """Yield a log of the calls that modify the disk. The selected call crashes, possibly after a partial write."""
     done: list[str] = []
 
     def wrap(name: str, call: Callable[..., Any]) -> Callable[..., Any]:
@@ -103,7 +103,7 @@ def cut_at(step: int, *, is_torn: bool, patch: pytest.MonkeyPatch) -> Iterator[l
             if len(done) - 1 >= step:
                 if is_torn and name in ("pwrite", "write") and len(done) - 1 == step:
                     call(args[0], args[1][: len(args[1]) // 2], *args[2:])
-                raise _CutError
+                raise _CrashError
             return call(*args, **kwargs)
 
         return counted
@@ -116,8 +116,8 @@ def cut_at(step: int, *, is_torn: bool, patch: pytest.MonkeyPatch) -> Iterator[l
 
 
 @pytest.mark.parametrize("volume_chunk_max", [0, 1 << 22])
-def test_masters_that_were_put_back_to_before_the_seal_find_the_replica(tmp_path: Path, volume_chunk_max: int) -> None:
-    """After an import the tail is open again, and its servers dropped it long ago: without this it stayed so."""
+def test_masters_restored_to_before_the_seal_find_the_replica(tmp_path: Path, volume_chunk_max: int) -> None:
+    """After an import, the masters see the tail as open although its servers dropped it. Sealing must still work."""
     with started(tmp_path / "d", volume_chunk_max=volume_chunk_max) as server:
         server.fill()
         server.fence()
@@ -135,7 +135,7 @@ def test_masters_that_were_put_back_to_before_the_seal_find_the_replica(tmp_path
                 ask()
 
 
-def test_a_sealed_tail_is_its_file_cut_and_renamed(tmp_path: Path) -> None:
+def test_tail_is_sealed_in_place_by_truncate_and_rename(tmp_path: Path) -> None:
     with started(tmp_path / "d") as server:
         server.fill()
         (tail,) = (tmp_path / "d" / "tails").iterdir()
@@ -154,7 +154,7 @@ def test_a_sealed_tail_is_its_file_cut_and_renamed(tmp_path: Path) -> None:
         server.check_sealed(reply)
 
 
-def test_a_sealed_tail_keeps_no_room_that_was_made_ahead(tmp_path: Path) -> None:
+def test_sealed_tail_keeps_no_preallocated_space(tmp_path: Path) -> None:
     records = [Random(number).randbytes(300_000) for number in range(3)]
     with started(tmp_path / "d") as server:
         server.tails.reply(CreateTail(HANDLE, b"", (), 0, 1 << 22, 1 << 20, (), is_head=True), b"")
@@ -175,7 +175,7 @@ def test_a_small_tail_goes_into_a_volume(tmp_path: Path) -> None:
 
 
 def test_a_small_tail_is_sealed_on_a_full_disk(tmp_path: Path) -> None:
-    """While it is open nobody can delete its file, nor a directory above it."""
+    """While the tail is open, neither its file nor any parent directory can be deleted."""
     free = [10**9]
     with started(tmp_path / "d", volume_chunk_max=1 << 20, probe=lambda _: Space(10**9, free[0])) as server:
         server.fill()
@@ -194,22 +194,22 @@ def test_a_tail_without_records_leaves_no_replica(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_torn", [False, True])
-def test_sealing_that_is_cut_short_anywhere_is_brought_to_its_end(
+def test_sealing_interrupted_at_any_step_completes_after_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_torn: bool
 ) -> None:
-    """After the seal is written the server knows its length; before it any length is possible, as for every tail."""
-    folder, step, lengths = tmp_path / "d", 0, set()
+    """Once the seal is written, the length is fixed. Before that, any length is possible, as for any tail."""
+    directory, step, lengths = tmp_path / "d", 0, set()
     while True:
-        with started(folder) as server:
+        with started(directory) as server:
             server.fill()
-            with cut_at(step, is_torn=is_torn, patch=monkeypatch) as done:
+            with crash_at(step, is_torn=is_torn, patch=monkeypatch) as done:
                 try:
                     server.publish()
-                except _CutError:
+                except _CrashError:
                     pass
                 else:
                     break
-        with started(folder) as server:
+        with started(directory) as server:
             fenced = server.fence()
             lengths.add(fenced.published_length)
             assert fenced.published_length in (-1, SEALED)
@@ -217,15 +217,15 @@ def test_sealing_that_is_cut_short_anywhere_is_brought_to_its_end(
             server.check_sealed(server.publish())
             server.store.delete(HANDLE)
         step += 1
-    assert len(done) == step >= 10, f"these are the steps: {done}"
+    assert len(done) == step >= 10, f"steps: {done}"
     assert lengths == {-1, SEALED}
 
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.ENOSPC])
-def test_sealing_that_fails_for_a_moment_anywhere_can_be_done_again(
+def test_sealing_can_be_retried_after_a_transient_error_at_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
-    """After each failure the bytes are in the tail still, also for the server that goes on without a new start."""
+    """After each failure the tail still contains the data, even if the server does not restart."""
     for step in itertools.count():
         with started(tmp_path / str(step)) as server:
             server.fill()
@@ -237,12 +237,12 @@ def test_sealing_that_fails_for_a_moment_anywhere_can_be_done_again(
                 else:
                     break
             server.check_sealed(server.publish())
-    assert len(done) == step >= 14, f"these are the steps: {done}"
+    assert len(done) == step >= 14, f"steps: {done}"
 
 
 @contextmanager
 def failing_at(step: int, number: int, patch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """Yield the calls that change the disk or open a file; the one of that place fails with an error, once."""
+    """Yield a log of the calls that modify the disk or open a file. The selected call fails once."""
     done: list[str] = []
 
     def wrap(name: str, call: Callable[..., Any]) -> Callable[..., Any]:
@@ -261,10 +261,10 @@ def failing_at(step: int, number: int, patch: pytest.MonkeyPatch) -> Iterator[li
         yield done
 
 
-def test_a_name_found_at_start_is_made_durable_before_it_is_told_as_published(
+def test_replica_found_at_startup_is_fsynced_before_it_is_reported_published(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The process may have died between the rename and its sync; the leader's next word removes the seal."""
+    """The process may have died between the rename and the directory fsync, and the leader next drops the seal."""
     with started(tmp_path / "d") as server:
         server.fill()
         server.publish()
@@ -275,15 +275,13 @@ def test_a_name_found_at_start_is_made_durable_before_it_is_told_as_published(
         assert path_of(tmp_path / "d", HANDLE).parent.stat().st_ino in synced
 
 
-def test_bytes_that_rotted_between_seal_and_replica_are_not_published(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_data_corrupted_after_the_seal_is_not_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with started(tmp_path / "d") as server:
         server.fill()
-        with cut_at(5, is_torn=False, patch=monkeypatch) as done, pytest.raises(_CutError):
+        with crash_at(5, is_torn=False, patch=monkeypatch) as done, pytest.raises(_CrashError):
             server.publish()
         steps = ["pwrite", "ftruncate", "fdatasync", "fsync", "pwrite"]
-        assert done[:5] == steps, "the seal is there, the file is not renamed"
+        assert done[:5] == steps, "the seal exists, but the file is not renamed yet"
     (tail,) = (tmp_path / "d" / "tails").glob("*.tail")
     with tail.open("r+b") as file:
         file.seek(50)
@@ -292,7 +290,7 @@ def test_bytes_that_rotted_between_seal_and_replica_are_not_published(
         server.publish()
 
 
-def test_bytes_that_rotted_before_the_seal_are_not_published(tmp_path: Path) -> None:
+def test_data_corrupted_before_the_seal_is_not_published(tmp_path: Path) -> None:
     with started(tmp_path / "d") as server:
         server.fill()
         (tail,) = (tmp_path / "d" / "tails").iterdir()
@@ -302,10 +300,10 @@ def test_bytes_that_rotted_before_the_seal_are_not_published(tmp_path: Path) -> 
         with pytest.raises(ChunkCorrupt):
             server.publish()
         assert (server.left(), server.store.handles()) == ([".tail"], [])
-        assert server.publish(len(RECORDS[0])).crc == crc32c(RECORDS[0]), "what is before it is sound"
+        assert server.publish(len(RECORDS[0])).crc == crc32c(RECORDS[0]), "the data before the corruption is intact"
 
 
-def test_a_tail_of_the_first_format_is_sealed_by_copying(tmp_path: Path) -> None:
+def test_format_1_tail_is_sealed_by_copying(tmp_path: Path) -> None:
     with started(tmp_path / "d"):
         pass
     frames, offset = [frame_of_format_1(msgspec.msgpack.encode((0, 1 << 22, 1 << 20, ())), b"")], 0

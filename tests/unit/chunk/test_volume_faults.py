@@ -1,4 +1,4 @@
-"""What becomes of small replicas where volumes meet readers, deletions that fail, and indexes of another time?"""
+"""Tests for volumes under concurrent reads, failed deletions, stale indexes and full disks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ opened = functools.partial(small_volumes, volume_chunk_max=4096)
 
 @pytest.fixture(autouse=True)
 def no_syncing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a sync would have kept is recorded where it matters; the disk itself is not in question."""
+    """Skip real fsyncs. Tests that depend on durability record the calls themselves."""
     monkeypatch.setattr(os, "fsync", lambda _fd: None)
     monkeypatch.setattr(os, "fdatasync", lambda _fd: None)
 
@@ -36,10 +36,10 @@ def no_space(*_arguments: object, **_options: object) -> int:
 
 
 @pytest.mark.parametrize("is_small", [True, False], ids=["in a volume", "in a file"])
-def test_reader_who_meets_a_deletion_does_not_call_the_replica_damaged(
+def test_read_racing_a_deletion_does_not_report_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_small: bool
 ) -> None:
-    """A deletion ends between a reader's look into the index and its look at the disk."""
+    """The deletion completes between the reader's index lookup and its disk read."""
     with opened(tmp_path / "a") as store:
         handle = put(store, bytes(100 if is_small else 5000)).handle
         entry = store._entry
@@ -54,13 +54,11 @@ def test_reader_who_meets_a_deletion_does_not_call_the_replica_damaged(
             store.open(handle)
         batch = store.changes.batch(10)
         assert (batch.removed, batch.corrupt) == ((handle,), ())
-        store.delete(handle)  # the leader repeats what it was not told of
+        store.delete(handle)  # the leader repeats an unconfirmed deletion
         assert (store.changes.batch(10).corrupt, store.changes.corrupt_count) == ((), 0)
 
 
-def test_reader_between_the_durable_end_of_a_record_and_its_report_finds_no_damage(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_read_between_tombstone_and_report_finds_no_corruption(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path / "a") as store:
         handle = put(store, bytes(100)).handle
         (volumes,) = store._volumes.values()
@@ -77,9 +75,7 @@ def test_reader_between_the_durable_end_of_a_record_and_its_report_finds_no_dama
         assert (batch.removed, batch.corrupt) == ((handle,), ())
 
 
-def test_large_replica_whose_file_cannot_be_removed_now_is_still_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_large_replica_remains_when_unlink_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path / "a") as store:
         handle = put(store, bytes(5000)).handle
         with monkeypatch.context() as patch:
@@ -94,14 +90,14 @@ def test_large_replica_whose_file_cannot_be_removed_now_is_still_there(
         assert store.handles() == []
 
 
-# --- compaction and records that nobody knows any more --------------------------------------------------------
+# --- compaction and unindexed records ---------------- --------------------------------------------------------
 
 
 def fill(store: FileStore, count: int = 12) -> list[ChunkHandle]:
     return [put(store, os.urandom(1000)).handle for _ in range(count)]
 
 
-def test_compaction_goes_on_after_a_damaged_record_could_not_be_removed(
+def test_compaction_continues_after_a_corrupt_record_could_not_be_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with opened(tmp_path / "a") as store:
@@ -121,7 +117,7 @@ def test_compaction_goes_on_after_a_damaged_record_could_not_be_removed(
         assert store.handles() == sorted(handles[7:])
 
 
-def test_compaction_goes_on_when_a_volume_has_vanished_with_live_replicas(tmp_path: Path) -> None:
+def test_compaction_continues_when_a_live_volume_has_vanished(tmp_path: Path) -> None:
     with opened(tmp_path / "a") as store:
         handles = fill(store)
         first = volumes_of(tmp_path / "a")[0]
@@ -137,10 +133,10 @@ def test_compaction_goes_on_when_a_volume_has_vanished_with_live_replicas(tmp_pa
         assert sum(path.stat().st_size for path in volumes_of(tmp_path / "a")) < SMALL_VOLUME
 
 
-def test_descriptor_of_a_volume_that_goes_while_it_is_opened_is_not_kept(
+def test_descriptor_of_a_volume_removed_during_open_is_not_cached(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would hold the space of the volume until 64 others were read."""
+    """A cached descriptor would pin the volume's space until 64 other volumes had been read."""
     with opened(tmp_path / "a") as store:
         handles = fill(store)
         first = volumes_of(tmp_path / "a")[0]
@@ -160,15 +156,16 @@ def test_descriptor_of_a_volume_that_goes_while_it_is_opened_is_not_kept(
             patched.setattr(os, "open", opened_then_compacted)
             assert len(content(store, handles[6])) == 1000
         for link in Path("/proc/self/fd").iterdir():
-            with contextlib.suppress(FileNotFoundError):  # that of the listing itself, and those of others
-                assert not os.path.samestat(link.stat(), seen[0]), "it is held"
+            # The listing's own descriptor, or one closed by another thread.
+            with contextlib.suppress(FileNotFoundError):
+                assert not os.path.samestat(link.stat(), seen[0]), "the volume is still open"
 
 
-# --- indexes and ends of another time ----------------------------------------------------------------------
+# --- stale indexes and recovery ------ ----------------------------------------------------------------------
 
 
-def test_index_of_a_volume_that_was_cut_off_does_not_hide_what_is_written_later(tmp_path: Path) -> None:
-    """Without syncing a power cut may keep an index and lose the end of its volume."""
+def test_stale_index_of_a_truncated_volume_does_not_hide_new_records(tmp_path: Path) -> None:
+    """With fsync disabled, a power failure can keep an index but lose the end of its volume."""
     with opened(tmp_path / "a") as store:
         handles = fill(store, 8)
     (volume,) = volumes_of(tmp_path / "a")
@@ -188,7 +185,7 @@ def test_index_of_a_volume_that_was_cut_off_does_not_hide_what_is_written_later(
 def test_records_found_at_start_are_synced_before_they_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The process may have died between writing a record and syncing it."""
+    """The process may have died between writing a record and its fsync."""
     with opened(tmp_path / "a") as store:
         put(store, b"written")
     synced: list[int] = []
@@ -197,7 +194,7 @@ def test_records_found_at_start_are_synced_before_they_are_reported(
     with opened(tmp_path / "a", fsync=True) as store:
         assert len(store.handles()) == 1
         assert volumes_of(tmp_path / "a")[0].stat().st_ino in synced
-        assert (tmp_path / "a" / "volumes").stat().st_ino in synced  # it may not have been, either
+        assert (tmp_path / "a" / "volumes").stat().st_ino in synced  # the directory may be unsynced too
 
 
 def test_unsyncable_volume_at_start_fails_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,10 +212,8 @@ def test_unsyncable_volume_at_start_fails_the_disk(tmp_path: Path, monkeypatch: 
 # --- the end ---------------------------------------------------------------------------------------------
 
 
-def test_a_disk_whose_volumes_cannot_be_read_at_start_is_not_used(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A new volume would get the number of one that is there, and deletions in it would end the records of that one."""
+def test_disk_with_unreadable_volumes_at_startup_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new volume would reuse an existing number, and its tombstones would delete the existing volume's records."""
     with opened(tmp_path / "a") as store:
         first = put(store, b"kept")
 
@@ -234,7 +229,7 @@ def test_a_disk_whose_volumes_cannot_be_read_at_start_is_not_used(
 
 
 def test_writer_that_outlives_its_store_writes_nothing_more(tmp_path: Path) -> None:
-    """The next process may have the directory by then: two volumes of one number would hide each other's records."""
+    """The next process may own the directory by then, and two volumes with one number would hide records."""
     with opened(tmp_path / "a") as store:
         writer = store.create(new_chunk_handle())
         data = b"too late"
@@ -249,28 +244,28 @@ def test_writer_that_outlives_its_store_writes_nothing_more(tmp_path: Path) -> N
 
 
 class FullDisk:
-    """Refuses to store more than is given back by files that shrink; counts from the moment it is made."""
+    """Simulates a disk that is full from now on: it accepts only as many bytes as truncation releases."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.room = 0
+        self.available = 0
         self._pwritev, self._truncate = os.pwritev, os.truncate
         monkeypatch.setattr(os, "pwritev", self.pwritev)
         monkeypatch.setattr(os, "truncate", self.truncate)
 
     def pwritev(self, fd: int, buffers: list[bytes], offset: int) -> int:
         size = sum(map(len, buffers))
-        if size > self.room:
+        if size > self.available:
             raise OSError(errno.ENOSPC, "no space")
-        self.room -= size
+        self.available -= size
         return self._pwritev(fd, buffers, offset)
 
     def truncate(self, path: Path, size: int) -> None:
-        self.room += path.stat().st_size - size
+        self.available += path.stat().st_size - size
         self._truncate(path, size)
 
 
 def two_full_volumes(store: FileStore) -> tuple[list[ChunkHandle], list[ChunkHandle]]:
-    """Fill a volume with two replicas and the next one with four; return their handles. A third volume is in use."""
+    """Fill one volume with two replicas and the next with four, and return their handles. A third is active."""
     half = [put(store, bytes(4000)).handle for _ in range(2)]
     whole = [put(store, bytes(2100)).handle for _ in range(4)]
     put(store, bytes(4000))
@@ -278,9 +273,7 @@ def two_full_volumes(store: FileStore) -> tuple[list[ChunkHandle], list[ChunkHan
     return half, whole
 
 
-def test_small_replicas_can_be_deleted_from_a_full_disk_and_nothing_is_stored_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_allows_deletions_but_not_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "a"
     with opened(path) as store:
         handles = [put(store, bytes(100)).handle for _ in range(20)]
@@ -292,15 +285,15 @@ def test_small_replicas_can_be_deleted_from_a_full_disk_and_nothing_is_stored_th
             assert (path / BALLAST_NAME).stat().st_size == BALLAST_SIZE - STEP_SIZE
             with pytest.raises(DiskFull):
                 put(store, bytes(100))
-            assert (path / BALLAST_NAME).stat().st_size == BALLAST_SIZE - STEP_SIZE, "it is for deletions only"
+            assert (path / BALLAST_NAME).stat().st_size == BALLAST_SIZE - STEP_SIZE, "the ballast is only for deletions"
         assert store.changes.batch(100).removed == tuple(handles)
     with opened(path) as store:
         assert store.handles() == []
         store.compactor.run_once()
-        assert (path / BALLAST_NAME).stat().st_size == BALLAST_SIZE, "it is taken again when there is room"
+        assert (path / BALLAST_NAME).stat().st_size == BALLAST_SIZE, "the ballast is restored when there is space"
 
 
-def test_without_room_and_ballast_a_deletion_fails_and_the_replica_is_still_there(
+def test_deletion_fails_without_space_or_ballast_and_the_replica_remains(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with opened(tmp_path / "a") as store:
@@ -311,7 +304,7 @@ def test_without_room_and_ballast_a_deletion_fails_and_the_replica_is_still_ther
         assert content(store, handle) == b"x" * 100
 
 
-def test_on_a_full_disk_a_volume_without_live_replicas_goes_though_others_hold_more_garbage(
+def test_full_disk_compacts_volumes_without_live_replicas_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "a"
@@ -326,9 +319,7 @@ def test_on_a_full_disk_a_volume_without_live_replicas_goes_though_others_hold_m
         assert len(content(store, half[1])) == 4000
 
 
-def test_on_a_full_disk_volumes_become_free_also_after_a_compaction_that_found_no_room(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_reclaims_volumes_after_a_failed_compaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "a"
     with opened(path) as store:
         half, whole = two_full_volumes(store)
@@ -336,18 +327,18 @@ def test_on_a_full_disk_volumes_become_free_also_after_a_compaction_that_found_n
         before = volumes_of(path)
         disk = FullDisk(monkeypatch)
         store.compactor.run_once()
-        assert volumes_of(path) == before, "what is live in the first one found no room"
+        assert volumes_of(path) == before, "there was no space to move the live records"
         assert all(store.delete(handle) for handle in whole)
-        disk.room = 0
+        disk.available = 0
         store.compactor.run_once()
         assert set(before) - set(volumes_of(path)) == {before[1]}
         assert len(content(store, half[1])) == 4000
 
 
-def test_replicas_of_a_disk_that_fails_while_its_volumes_are_read_are_not_believed_to_be_held(
+def test_replicas_of_a_disk_that_fails_during_load_are_not_indexed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader would count them as copies for as long as the server runs."""
+    """The leader would otherwise count them as live replicas for as long as the server runs."""
     with opened(tmp_path / "a") as store:
         fill(store, 3)
     flip(volumes_of(tmp_path / "a")[0], HEADER_SIZE + 5)

@@ -1,4 +1,4 @@
-"""Do volumes open whole behind whose records an earlier release wrote zeros, for the next ones to be written over?"""
+"""Tests for volumes that an older version preallocated by writing zeros after the records."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ZEROS = bytes(1024 * 1024)
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Path:
-    """A disk with three small replicas in one volume, and zeros behind them."""
+    """Return a disk with one volume that holds three small replicas followed by zeros."""
     with small_volumes(tmp_path / "disk") as store:
         for data in (b"one", b"two", b"three"):
             put(store, data)
@@ -28,7 +28,9 @@ def held(disk: Path) -> list[bytes]:
         return sorted(content(store, handle) for handle in store.handles())
 
 
-def test_zeros_behind_the_records_are_no_damage_and_go(disk: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_trailing_zeros_are_truncated_and_not_reported_as_corruption(
+    disk: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     with small_volumes(disk) as store:
         put(store, b"four")
     assert held(disk) == [b"four", b"one", b"three", b"two"]
@@ -37,7 +39,7 @@ def test_zeros_behind_the_records_are_no_damage_and_go(disk: Path, caplog: pytes
     assert "volume_damaged" not in caplog.text
 
 
-def test_a_torn_record_over_zeros_is_cut_off_and_said(disk: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_torn_record_over_zeros_is_truncated_and_logged(disk: Path, caplog: pytest.LogCaptureFixture) -> None:
     (volume,) = volumes_of(disk)
     end = volume.stat().st_size - len(ZEROS)
     with volume.open("r+b") as file:

@@ -1,4 +1,4 @@
-"""Do small chunks in volumes survive what disks, crashes and compaction do to them?"""
+"""Tests that small chunks in volumes survive corruption, crashes, disk failures and compaction."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from dfs.chunk.volumes.volumes import VolumeSet
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError, DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, new_chunk_handle
+from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import (
     content,
     flip,
@@ -41,20 +42,20 @@ WAIT_S = 30.0
 
 @pytest.fixture(autouse=True)
 def no_syncing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a sync would have kept is recorded where it matters; the disk itself is not in question."""
+    """Skip real fsyncs. Tests that depend on durability record the calls themselves."""
     monkeypatch.setattr(os, "fsync", lambda _fd: None)
     monkeypatch.setattr(os, "fdatasync", lambda _fd: None)
 
 
 class Killed(BaseException):
-    """The process ends here."""
+    """Simulates the death of the process."""
 
 
 def held_by(store: FileStore) -> dict[ChunkHandle, bytes]:
     return {handle: content(store, handle) for handle in store.handles()}
 
 
-# --- starts ---------------------------------------------------------------------------------------------
+# --- startup --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("has_indexes", [True, False])
@@ -78,14 +79,14 @@ def test_restart_finds_all_small_replicas_and_no_deleted_one(tmp_path: Path, has
     assert len(list((tmp_path / "a" / "volumes").glob("*.idx"))) >= len(volumes_of(tmp_path / "a")) - 1
 
 
-def test_chunks_in_files_of_their_own_stay_readable_beside_volumes(tmp_path: Path) -> None:
+def test_plain_files_stay_readable_alongside_volumes(tmp_path: Path) -> None:
     with FileStoreWithoutVolumes(tmp_path / "a") as store:
         old = put(store, b"old").handle
     with small_volumes(tmp_path / "a") as store:
         new, large = put(store, b"new").handle, put(store, bytes(store.volume_chunk_max + 1)).handle
         assert (content(store, old), content(store, new)) == (b"old", b"new")
         assert len(list((tmp_path / "a" / "chunks").glob("??/*"))) == 2
-    with FileStoreWithoutVolumes(tmp_path / "a") as store:  # switched off again: what is in volumes is still served
+    with FileStoreWithoutVolumes(tmp_path / "a") as store:  # disabled again: existing volumes are still served
         assert store.handles() == sorted([old, new, large])
         assert content(store, new) == b"new"
 
@@ -99,13 +100,13 @@ def FileStoreWithoutVolumes(path: Path) -> Iterator[FileStore]:  # noqa: N802 - 
         store.close()
 
 
-def test_full_volume_is_taken_in_by_its_index_alone(tmp_path: Path) -> None:
+def test_full_volume_is_loaded_from_its_index_alone(tmp_path: Path) -> None:
     with small_volumes(tmp_path / "a") as store:
         handles = [put(store, bytes(1000)).handle for _ in range(20)]
     first = volumes_of(tmp_path / "a")[0]
     flip(first, HEADER_SIZE + 5)
     with small_volumes(tmp_path / "a") as store:
-        assert store.handles() == sorted(handles)  # nobody read the data at start
+        assert store.handles() == sorted(handles)  # startup did not read the data
         assert not store.verify(handles[0])
         with pytest.raises(ChunkNotFound):
             store.open(handles[0])
@@ -115,7 +116,7 @@ def test_full_volume_is_taken_in_by_its_index_alone(tmp_path: Path) -> None:
         assert store.handles() == sorted(handles[1:])
 
 
-def test_damaged_index_is_replaced_by_reading_the_volume(tmp_path: Path) -> None:
+def test_corrupt_index_is_rebuilt_by_scanning_the_volume(tmp_path: Path) -> None:
     with small_volumes(tmp_path / "a") as store:
         handles = [put(store, bytes(1000)).handle for _ in range(20)]
     index = volumes_of(tmp_path / "a")[0].with_suffix(".idx")
@@ -126,11 +127,11 @@ def test_damaged_index_is_replaced_by_reading_the_volume(tmp_path: Path) -> None
     assert index.read_bytes() != damaged
 
 
-# --- torn ends and damage ---------------------------------------------------------------------------------
+# --- torn writes and corruption ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("junk", [b"", bytes(5000), b"\xff" * 300], ids=["cut", "zeros", "junk"])
-def test_torn_end_is_cut_to_whole_records_wherever_it_tore(tmp_path: Path, junk: bytes) -> None:
+def test_torn_write_at_any_offset_is_truncated_to_whole_records(tmp_path: Path, junk: bytes) -> None:
     data = [os.urandom(300) for _ in range(3)]
     with small_volumes(tmp_path / "a") as store:
         handles = [put(store, each).handle for each in data]
@@ -151,7 +152,7 @@ def test_torn_end_is_cut_to_whole_records_wherever_it_tore(tmp_path: Path, junk:
 
 @contextmanager
 def volume_set(path: Path) -> Iterator[tuple[VolumeSet, list[Replica]]]:
-    """Open the volumes of a data directory alone: a whole store looks into 256 folders."""
+    """Open only the volumes of a data directory, since a whole store would scan 256 directories."""
     disk = Disk(DataDirectory(path), reserve=0, probe=roomy, clock=SYSTEM_CLOCK, on_failed=lambda _: None)
     volumes = VolumeSet(disk, fsync=False)
     try:
@@ -160,21 +161,25 @@ def volume_set(path: Path) -> Iterator[tuple[VolumeSet, list[Replica]]]:
         volumes.close()
 
 
-@pytest.mark.parametrize("place", ["header", "data", "list", "trailer"])
-def test_damage_in_the_middle_costs_that_record_only(tmp_path: Path, place: str) -> None:
+@pytest.mark.parametrize("location", ["header", "data", "list", "trailer"])
+def test_corruption_in_the_middle_loses_only_that_record(tmp_path: Path, location: str) -> None:
     with small_volumes(tmp_path / "a") as store:
         handles = [put(store, os.urandom(300)).handle for _ in range(3)]
-    offset = {"header": 20, "data": HEADER_SIZE + 7, "list": HEADER_SIZE + 301, "trailer": record_size(300) - 9}[place]
+    offset = {"header": 20, "data": HEADER_SIZE + 7, "list": HEADER_SIZE + 301, "trailer": record_size(300) - 9}[
+        location
+    ]
     flip(volumes_of(tmp_path / "a")[0], record_size(300) + offset)
-    aside = [] if place == "header" else [f"{handles[1].hex()}.0"]  # without its header nobody knows what it was
+    aside = (
+        [] if location == "header" else [f"{handles[1].hex()}.0"]
+    )  # without its header, the record is unidentifiable
     for _ in range(3):
         with small_volumes(tmp_path / "a") as store:
             assert store.handles() == sorted([handles[0], handles[2]])
             assert all(store.verify(handle) for handle in store.handles())
-            assert quarantined(tmp_path / "a") == aside  # and not again at each start
+            assert quarantined(tmp_path / "a") == aside  # not quarantined again at each startup
 
 
-def test_stored_bytes_never_pass_for_a_record(tmp_path: Path) -> None:
+def test_user_data_is_never_parsed_as_a_record(tmp_path: Path) -> None:
     with small_volumes(tmp_path / "a", volume_size=10**6) as store:
         put(store, b"first")
         forged = volumes_of(tmp_path / "a")[0].read_bytes()
@@ -182,9 +187,10 @@ def test_stored_bytes_never_pass_for_a_record(tmp_path: Path) -> None:
         last = put(store, b"last").handle
     with small_volumes(
         tmp_path / "b", volume_size=10**6
-    ) as store:  # a volume with another salt, the same records and places
+    ) as store:  # a volume with a different salt but the same records and offsets
         put(store, b"other")
-    flip(volumes_of(tmp_path / "a")[0], record_size(5) + 3)  # the header of the carrier: what follows is searched
+    # Corrupt the enclosing header, so that its data is searched.
+    flip(volumes_of(tmp_path / "a")[0], record_size(5) + 3)
     with small_volumes(tmp_path / "a") as store:
         assert carrier not in store.handles()
         assert len(store.handles()) == 2
@@ -195,7 +201,7 @@ def test_stored_bytes_never_pass_for_a_record(tmp_path: Path) -> None:
         assert store.handles() == []
 
 
-def test_everything_of_volumes_is_private_whatever_the_umask(tmp_path: Path) -> None:
+def test_volume_files_are_private_regardless_of_umask(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
         with small_volumes(tmp_path / "a") as store:
@@ -221,15 +227,15 @@ def test_writer_that_outlives_its_store_is_refused(tmp_path: Path) -> None:
     assert [path.stat().st_size for path in volumes_of(tmp_path / "a")] == [size]
 
 
-# --- power cuts -------------------------------------------------------------------------------------------
+# --- power failures ---------------------------------------------------------------------------------------
 
 
-class Platter:
-    """Knows what of each file was synced, and lets the power fail in the n-th sync."""
+class SimulatedDisk:
+    """Tracks the fsynced content of each file, and simulates a power failure during the n-th fsync."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, fails_at: int) -> None:
         self.synced: dict[int, bytes] = {}
-        self.unsynced: dict[int, bytes] = {}  # what a file was to become when the power failed
+        self.unsynced: dict[int, bytes] = {}  # the intended content of a file when the power failed
         self._left = fails_at
         self._sync = os.fdatasync
         monkeypatch.setattr(os, "fdatasync", self._fdatasync)
@@ -244,8 +250,10 @@ class Platter:
         self.synced[status.st_ino] = content
 
     def image(self, disk: Path, target: Path, end: Callable[[bytes, bytes], bytes]) -> None:
-        """Copy a disk as it comes back; `end` says what became of the bytes from the first unsynced one on, and is
-        told what they were to be, and what they were."""
+        """Copy the disk as it would be after a power failure.
+
+        `end` receives the intended and the previous bytes from the first unsynced offset on, and returns what survives.
+        """
         shutil.copytree(disk, target)
         (target / MOVED_FILE).touch()
         for path in (target / "volumes").iterdir():
@@ -264,10 +272,10 @@ ENDS: dict[str, Callable[[bytes, bytes], bytes]] = {
 
 
 @pytest.mark.parametrize("fails_at", [0, 1, 7, 16, 29])
-def test_power_cut_loses_nothing_acknowledged_and_brings_nothing_deleted_back(
+def test_power_failure_preserves_acknowledged_writes_and_deletions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails_at: int
 ) -> None:
-    platter = Platter(monkeypatch, fails_at)
+    simulated = SimulatedDisk(monkeypatch, fails_at)
     rng = random.Random(fails_at)
     held: dict[ChunkHandle, bytes] = {}
     in_flight: ChunkHandle | None = None
@@ -289,14 +297,14 @@ def test_power_cut_loses_nothing_acknowledged_and_brings_nothing_deleted_back(
     monkeypatch.undo()
     assert in_flight is not None
     for number, end in enumerate(ENDS.values()):
-        platter.image(tmp_path / "a", tmp_path / f"image{number}", end)
+        simulated.image(tmp_path / "a", tmp_path / f"image{number}", end)
         with small_volumes(tmp_path / f"image{number}") as store:
             found = held_by(store)
-        found.pop(in_flight, None)  # its outcome was never told
+        found.pop(in_flight, None)  # unacknowledged, so either outcome is valid
         assert found == {handle: data for handle, data in held.items() if handle != in_flight}
 
 
-def test_small_replica_is_synced_before_it_is_announced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_replica_is_fsynced_before_it_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[str] = []
     with small_volumes(tmp_path / "a", fsync=True) as store:
         put(store, b"the volume is there")
@@ -326,7 +334,7 @@ def test_full_disk_refuses_a_small_chunk_and_keeps_nothing_of_it(
     pwritev = os.pwritev
 
     def full(fd: int, buffers: list[bytes], offset: int) -> int:
-        pwritev(fd, buffers[:1], offset)  # a part of it fits
+        pwritev(fd, buffers[:1], offset)  # a partial write
         raise OSError(errno.ENOSPC, "no space")
 
     with small_volumes(tmp_path / "a") as store:
@@ -338,7 +346,7 @@ def test_full_disk_refuses_a_small_chunk_and_keeps_nothing_of_it(
         with pytest.raises(DiskFull):
             store.delete(first.handle)
         assert volumes_of(tmp_path / "a")[0].stat().st_size == size
-        assert store.handles() == [first.handle]  # a deletion that is not durable did not happen
+        assert store.handles() == [first.handle]  # a deletion that is not durable has no effect
         assert store.changes.batch(10).removed == ()
         monkeypatch.undo()
         assert store.delete(first.handle)
@@ -346,7 +354,7 @@ def test_full_disk_refuses_a_small_chunk_and_keeps_nothing_of_it(
         assert store.handles() == []
 
 
-def test_disk_whose_sync_fails_is_out_of_use_with_all_its_small_replicas(
+def test_fsync_error_fails_the_disk_and_drops_its_small_replicas(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(_fd: int) -> None:
@@ -368,28 +376,26 @@ def test_disk_whose_sync_fails_is_out_of_use_with_all_its_small_replicas(
 # --- group commit -------------------------------------------------------------------------------------------
 
 
-def test_writers_that_come_during_a_sync_share_the_next_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writers_arriving_during_an_fsync_share_the_next_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     syncs: list[int] = []
-    is_syncing, may_go_on = threading.Event(), threading.Event()
+    is_syncing, may_continue = threading.Event(), threading.Event()
 
     def slow(_fd: int) -> None:
         syncs.append(1)
         is_syncing.set()
-        assert may_go_on.wait(WAIT_S)
+        assert may_continue.wait(WAIT_S)
 
     with small_volumes(tmp_path / "a", fsync=True, volume_size=10**6) as store:
         put(store, b"the volume is there")
-        turns = next(iter(store._volumes.values()))._turns
+        commits = next(iter(store._volumes.values()))._group_commit
         monkeypatch.setattr(os, "fdatasync", slow)
         threads = [threading.Thread(target=put, args=(store, b"%d" % number)) for number in range(8)]
         threads[0].start()
         assert is_syncing.wait(WAIT_S)
         for thread in threads[1:]:
             thread.start()
-        pause = threading.Event()
-        while len(turns._queue) < 7:
-            pause.wait(0.001)
-        may_go_on.set()
+        wait_until(lambda: len(commits._queue) == 7, WAIT_S, "the other writers are queued")
+        may_continue.set()
         for thread in threads:
             thread.join(WAIT_S)
         assert len(store.handles()) == 9
@@ -399,7 +405,7 @@ def test_writers_that_come_during_a_sync_share_the_next_one(tmp_path: Path, monk
 # --- compaction ---------------------------------------------------------------------------------------------
 
 
-def test_compaction_gives_the_space_of_deleted_chunks_back(tmp_path: Path) -> None:
+def test_compaction_reclaims_the_space_of_deleted_chunks(tmp_path: Path) -> None:
     with small_volumes(tmp_path / "a") as store:
         held = {put(store, data).handle: data for data in (os.urandom(1000) for _ in range(60))}
         before = sum(path.stat().st_size for path in volumes_of(tmp_path / "a"))
@@ -412,18 +418,18 @@ def test_compaction_gives_the_space_of_deleted_chunks_back(tmp_path: Path) -> No
         assert held_by(store) == held
         size = sum(path.stat().st_size for path in volumes_of(tmp_path / "a"))
         assert size < before // 3
-        assert store.compactor.run_once() == 0  # what is left is worth keeping
+        assert store.compactor.run_once() == 0  # the remaining volumes have too little garbage
     with small_volumes(tmp_path / "a") as store:
         assert held_by(store) == held
         for handle in held:
             store.delete(handle)
         while store.compactor.run_once():
             pass
-        # Tombstones go with the volumes that they name: only the volume that is written to is left, and little in it.
+        # Tombstones are dropped with their target volumes, so only the nearly empty active volume remains.
         assert len(volumes_of(tmp_path / "a")) <= 2
 
 
-def test_reader_of_a_volume_that_is_compacted_away_reads_on(tmp_path: Path) -> None:
+def test_open_reader_survives_compaction_of_its_volume(tmp_path: Path) -> None:
     with small_volumes(tmp_path / "a") as store:
         handles = [put(store, bytes([number]) * 1000).handle for number in range(30)]
         with store.open(handles[0]) as reader:
@@ -435,7 +441,7 @@ def test_reader_of_a_volume_that_is_compacted_away_reads_on(tmp_path: Path) -> N
         assert content(store, handles[0]) == bytes(1000)
 
 
-def test_damaged_record_is_quarantined_by_compaction_and_not_copied(tmp_path: Path) -> None:
+def test_compaction_quarantines_a_corrupt_record_instead_of_moving_it(tmp_path: Path) -> None:
     with small_volumes(tmp_path / "a") as store:
         handles = [put(store, os.urandom(1000)).handle for _ in range(20)]
         for handle in handles[2:]:
@@ -452,9 +458,9 @@ def test_damaged_record_is_quarantined_by_compaction_and_not_copied(tmp_path: Pa
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_scrubbing_finds_damage_in_volumes_and_volumes_that_are_gone(tmp_path: Path, is_removed: bool) -> None:
+def test_scrub_detects_corrupt_and_missing_volumes(tmp_path: Path, is_removed: bool) -> None:
     with small_volumes(tmp_path / "a", volume_size=10**6) as store:
-        sound, bad = put(store, bytes(1000)).handle, put(store, bytes(1000)).handle
+        intact, bad = put(store, bytes(1000)).handle, put(store, bytes(1000)).handle
         store.changes.acknowledge(store.changes.batch(10))
         paced: list[int] = []
         assert store.verify(bad, paced.append)
@@ -466,13 +472,13 @@ def test_scrubbing_finds_damage_in_volumes_and_volumes_that_are_gone(tmp_path: P
         else:
             flip(volumes_of(tmp_path / "a")[0], record_size(1000) + HEADER_SIZE + 5)
             assert not store.verify(bad, paced.append)
-            assert store.verify(sound, paced.append)
-        assert store.handles() == [sound]
+            assert store.verify(intact, paced.append)
+        assert store.handles() == [intact]
         assert store.changes.batch(10).corrupt == (bad,)
 
 
-class Executioner:
-    """Ends the n-th change of a file or folder before it happens: the process dies, or the call alone fails."""
+class FaultInjector:
+    """Intercepts the n-th file system modification, and kills the process or fails the call before it happens."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.left: int | None = None
@@ -495,12 +501,12 @@ class Executioner:
 
 @pytest.mark.parametrize("kills", [True, False], ids=["killed", "failed"])
 @pytest.mark.parametrize("seed", range(3))
-def test_nothing_is_lost_or_comes_back_through_crashes_in_compaction(
+def test_crashes_during_compaction_neither_lose_nor_resurrect_replicas(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, kills: bool
 ) -> None:
-    """Puts, deletes, new lives of old handles, compactions ended at any step, and restarts, against a dictionary."""
-    executioner = Executioner(monkeypatch)
-    executioner.kills = kills
+    """Run puts, deletes, handle reuse, interrupted compactions and restarts against a dictionary."""
+    injector = FaultInjector(monkeypatch)
+    injector.kills = kills
     rng = random.Random(seed)
     held: dict[ChunkHandle, bytes] = {}
     gone: list[ChunkHandle] = []
@@ -510,15 +516,15 @@ def test_nothing_is_lost_or_comes_back_through_crashes_in_compaction(
             for _ in range(rng.randrange(1, 4)):
                 for _ in range(rng.randrange(20)):
                     change(store, held, gone, rng)
-                executioner.left = rng.randrange(25)
+                injector.left = rng.randrange(25)
                 try:
                     store.compactor.run_once()
                 except Killed:
                     break
                 finally:
-                    executioner.left = None
+                    injector.left = None
                 assert held_by(store) == held
-    assert executioner.count > 5
+    assert injector.count > 5
     with small_volumes(tmp_path / "a", volume_size=2000) as store:
         while store.compactor.run_once():
             pass
@@ -528,7 +534,7 @@ def test_nothing_is_lost_or_comes_back_through_crashes_in_compaction(
 
 
 def change(store: FileStore, held: dict[ChunkHandle, bytes], gone: list[ChunkHandle], rng: random.Random) -> None:
-    """Put or delete a chunk; some get a handle that was deleted before, as a replica that is copied back does."""
+    """Put or delete a chunk. Some puts reuse a deleted handle, as re-replication does."""
     if held and rng.random() < 0.5:
         handle = rng.choice(list(held))
         store.delete(handle)
