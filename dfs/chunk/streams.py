@@ -48,7 +48,7 @@ class Slots:
 
     def __init__(self, name: str, slots_max: int) -> None:
         self._name = name
-        self._turns_max = slots_max
+        self._slots_max = slots_max
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
         self._waiting = 0
@@ -57,7 +57,7 @@ class Slots:
     def __enter__(self) -> None:
         """Wait for a slot; raise `Overloaded` if none is free within STREAM_WAIT_S."""
         with self._lock:
-            if self.active >= self._turns_max:
+            if self.active >= self._slots_max:
                 self._wait()
             self.active += 1
 
@@ -74,10 +74,10 @@ class Slots:
         finally:
             self._waiting -= 1
         if not is_free:
-            raise Overloaded(f"this chunk server already serves {self._turns_max} {self._name}; try again later")
+            raise Overloaded(f"this chunk server already serves {self._slots_max} {self._name}; try again later")
 
     def _is_free(self) -> bool:
-        return self.active < self._turns_max
+        return self.active < self._slots_max
 
 
 class Streams(Slots):
