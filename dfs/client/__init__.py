@@ -1,6 +1,6 @@
-"""The client library: everything a program does with the file system goes through `DfsClient`.
+"""The client library. `DfsClient` is the entry point for all file system operations.
 
-The public names are loaded when first used, so that `dfs pwd`, which needs the settings only, does not pay for the
+Public names are imported lazily, so that commands that need only the settings, such as `dfs pwd`, do not import the
 network code.
 """
 

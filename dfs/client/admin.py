@@ -1,4 +1,4 @@
-"""What an administrator does with the masters: look at each, change the leader, finish an upgrade, get a checkpoint."""
+"""Administration of the masters: status, leadership transfer, finishing an upgrade, and checkpoints."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, InvalidArgu
 from dfs.net import messages as m
 from dfs.net.parts import CheckpointStatus, MasterStatus
 
-STATUS_TIMEOUT_S = 3.0  # a master that says nothing for so long counts as silent
+STATUS_TIMEOUT_S = 3.0  # a master that does not reply within this time is reported as unresponsive
 POLL_INTERVAL_S = 0.02
-ATTEMPT_TIMEOUT_S = 1.0  # of asking whether a new leader answers
-CHECKPOINT_TIMEOUT_S = 1800.0  # a master gives up by itself then
+ATTEMPT_TIMEOUT_S = 1.0  # for each probe of a new leader
+CHECKPOINT_TIMEOUT_S = 1800.0  # the master aborts the checkpoint after this time
 
 
 @dataclass(frozen=True, slots=True)
 class MasterAnswer:
-    """What the master at `address` said of itself; `error` when it said nothing."""
+    """The status that the master at `address` reported, or the `error` if the request failed."""
 
     address: str
     status: MasterStatus | None
@@ -29,18 +29,21 @@ class MasterAnswer:
 
     @property
     def name(self) -> str:
-        """Its name, empty when it said nothing."""
+        """The master's name; empty if the request failed."""
         return "" if self.status is None else self.status.name
 
     @property
     def rank(self) -> tuple[int, int, str]:
-        """Greater for one that is further ahead."""
+        """Sort key (Raft term, applied index, name); greater for a master that is more up to date."""
         return (0, 0, "") if self.status is None else (self.status.term, self.status.applied, self.status.name)
 
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """A planned change of leader. `duration_s`: from asking for it until the new leader answered a read."""
+    """The result of a leadership transfer from master `old` to master `new`.
+
+    `duration_s` is the time from the request until the new leader served a read.
+    """
 
     old: str
     new: str
@@ -48,10 +51,10 @@ class HandOver:
 
 
 class ClusterAdmin(Caller):
-    """The masters of one cluster, each by its name. Get one from `DfsClient.admin`. Thread-safe."""
+    """Administrative operations on the masters, available as `DfsClient.admin`. Thread-safe."""
 
     def masters(self) -> list[MasterAnswer]:
-        """Ask each known master for itself, all at once."""
+        """Query the status of all known masters concurrently."""
         deadline = Deadline.after(min(self._timeout_s, STATUS_TIMEOUT_S))
 
         def ask(address: str) -> MasterAnswer:
@@ -66,10 +69,11 @@ class ClusterAdmin(Caller):
             return [*executor.map(ask, addresses)]
 
     def transfer_leadership(self, target: str | None = None) -> HandOver:
-        """Let `target` lead (None: the follower that is most caught up); return when it answers.
+        """Transfer leadership to the master named `target`, and wait until it serves a read.
 
-        Raise `InvalidArgument` when there is no such master or it does not answer, and `NoQuorum` when nobody leads or
-        the target did not come to lead; then the cluster goes on as it was, or elects by itself.
+        The default target is the most up-to-date follower. Raise `InvalidArgument` if the target is unknown or
+        unreachable. Raise `NoQuorum` if there is no leader or the target does not become leader; the cluster then keeps
+        its leader or holds an election.
         """
         deadline = Deadline.after(self._timeout_s)
         while True:
@@ -81,21 +85,21 @@ class ClusterAdmin(Caller):
             try:
                 message = m.TransferLeadership(successor.name)
                 self._masters.ask(leader.address, message, m.TransferLeadershipReply, deadline)
-            except NotLeader:  # it lost the leadership meanwhile
+            except NotLeader:  # the master lost leadership after it reported its status
                 time.sleep(POLL_INTERVAL_S)
                 continue
             self._wait_until_leads(successor, deadline)
             return HandOver(leader.name, successor.name, time.monotonic() - begun_s)
 
     def _leader(self, deadline: Deadline) -> tuple[MasterAnswer, list[MasterAnswer]]:
-        """Return the master that leads, waiting for an election, and what all said."""
+        """Return the leader and the status of all masters, waiting for an election if necessary."""
         while True:
             answers = self.masters()
             leaders = [answer for answer in answers if answer.status is not None and answer.status.role == "leader"]
             if leaders:
                 return max(leaders, key=lambda answer: answer.rank), answers
             if deadline.has_passed:
-                raise NoQuorum("no master leads at this moment; look with `dfs status`")
+                raise NoQuorum("the cluster has no leader; see `dfs status`")
             time.sleep(POLL_INTERVAL_S)
 
     def _wait_until_leads(self, master: MasterAnswer, deadline: Deadline) -> None:
@@ -104,31 +108,35 @@ class ClusterAdmin(Caller):
                 self._masters.ask(master.address, m.Stat("/"), m.StatReply, deadline.no_later_than(ATTEMPT_TIMEOUT_S))
             except (NotLeader, NoQuorum, ConnectionFailed, DeadlineExceeded) as error:
                 if deadline.has_passed:
-                    raise NoQuorum(f"master {master.name} was to lead and does not answer: {error}") from error
+                    raise NoQuorum(f"master {master.name} did not take over as leader: {error}") from error
                 time.sleep(POLL_INTERVAL_S)
             else:
                 return
 
     def finish_upgrade(self, *, is_plan: bool = False) -> m.FinishUpgradeReply:
-        """Let the cluster use what its new release brought; from then on no node can go back to the release before.
+        """Raise the cluster's feature level to that of the installed release. Nodes cannot be downgraded afterwards.
 
-        Nothing changes while `missing` of the reply names a node: upgrade, start or remove it, and ask again. `is_plan`
-        only tells.
+        Nothing changes while the reply's `missing` field lists a node: upgrade, start or remove that node and retry.
+        With `is_plan`, only report what would happen.
         """
         return self._ask(m.FinishUpgrade(is_plan), m.FinishUpgradeReply)
 
     def write_checkpoint(self, address: str, *, is_current: bool = False) -> CheckpointStatus:
-        """Have the master at `address` write a checkpoint; return when it is on its disk.
+        """Make the master at `address` write a checkpoint, and wait until it is on disk.
 
-        `is_current`: only the leader does it, and the checkpoint holds all that was acknowledged before this call.
+        With `is_current`, that master must be the leader, and the checkpoint includes every change acknowledged before
+        this call.
         """
-        is_there = Deadline.after(self._timeout_s)  # who does not answer that is silent, not busy
+        is_there = Deadline.after(self._timeout_s)  # detect an unresponsive master before the long wait
         self._masters.ask(address, m.GetMasterStatus(), m.GetMasterStatusReply, is_there)
         deadline = Deadline.after(max(self._timeout_s, CHECKPOINT_TIMEOUT_S))
         return self._masters.ask(address, m.WriteCheckpoint(is_current), m.WriteCheckpointReply, deadline).checkpoint
 
     def fetch_state(self, target: BinaryIO) -> CheckpointStatus:
-        """Write the leader's state of one instant, which is not before this call, to `target`: a checkpoint file."""
+        """Write a checkpoint of the leader's state to `target`.
+
+        The checkpoint includes every change acknowledged before this call.
+        """
         address = self._leader(Deadline.after(self._timeout_s))[0].address
         checkpoint = self.write_checkpoint(address, is_current=True)
         offset = 0
@@ -140,21 +148,22 @@ class ClusterAdmin(Caller):
             if piece.is_last:
                 return checkpoint
             if not piece.data:
-                raise ConnectionFailed(f"the master at {address} sent nothing of a checkpoint that goes on")
+                raise ConnectionFailed(f"the master at {address} sent no data before the end of the checkpoint")
 
 
 def _successor(target: str | None, leader: MasterAnswer, answers: list[MasterAnswer]) -> MasterAnswer:
-    """Return the master named `target`; without a name the follower that is most caught up."""
+    """Return the master named `target`, or the most up-to-date follower if `target` is None."""
     if target is None:
         followers = [answer for answer in answers if answer.status is not None and answer.status.role == "follower"]
         if not followers:
-            raise NoQuorum(f"no other master could lead instead of {leader.name}; look with `dfs admin masters`")
+            raise NoQuorum(f"no follower can take over from {leader.name}; see `dfs admin masters`")
         return max(followers, key=lambda answer: answer.rank)
     found = next((answer for answer in answers if answer.name == target), None)
     if found is None:
         known = ", ".join(sorted(answer.name for answer in answers if answer.status is not None))
         silent = ", ".join(answer.address for answer in answers if answer.status is None)
         raise InvalidArgument(
-            f"no master {target!r} answers; those that do: {known}" + (f"; silent: {silent}" if silent else "")
+            f"master {target!r} is unknown or unreachable; reachable masters: {known}"
+            + (f"; unreachable: {silent}" if silent else "")
         )
     return found

@@ -1,10 +1,10 @@
-"""Record append as a program sees it: records go in, their offsets come out, each exactly once
-(docs/internals/record-append.md).
+"""The client side of exactly-once record append (docs/internals/record-append.md).
 
-One batch is under way at a time; what is appended meanwhile goes into the next one. So many waiting records cost one
-round along the chain, and their order is the order of the calls.
+An appender has one batch in flight at a time. Records appended meanwhile form the next batch, so they share one round
+trip along the replication chain and keep the order of the calls.
 
-What was appended and is not sealed yet is read from the head of the tail's chain: nobody else knows what is committed.
+Records in the tail, the chunk that is still open for appends, are read from the head of its chain, because only the
+head knows which records are committed.
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ from dfs.net import messages as m
 from dfs.net.blocking import expect
 from dfs.net.parts import LocatedTail, RecordGroup, ServerInfo
 
-APPEND_TIMEOUT_S = 8.0  # for a batch to be durable on a chain; longer than a chain waits for its own servers
-BATCH_SIZE_MAX = m.GROUP_SIZE_MAX  # bytes of several records in one batch
-PIECE_SIZE_MIN = 64 * 1024  # bytes of a record from which it is sent by itself; smaller ones are copied together
-WAITING_SIZE_MAX = 64 * 1024 * 1024  # bytes that wait to be sent; `append` waits then, too
-WAITING_COUNT_MAX = 16 * m.GROUP_RECORDS_MAX  # records, likewise
-REPLY_TIMEOUT_S = 5.0  # for the head of a tail to answer a reader, after what it was told to wait for records
-CLOSE_TIMEOUT_S = 3.0  # to say goodbye; nothing depends on it but the memory of the masters
+APPEND_TIMEOUT_S = 8.0  # for a batch to become durable; longer than the timeouts between the servers of a chain
+BATCH_SIZE_MAX = m.GROUP_SIZE_MAX  # bytes in a batch of more than one record
+PIECE_SIZE_MIN = 64 * 1024  # average record size in bytes from which a batch is sent without being copied first
+WAITING_SIZE_MAX = 64 * 1024 * 1024  # backpressure: `append` blocks when this many bytes are queued
+WAITING_COUNT_MAX = 16 * m.GROUP_RECORDS_MAX  # the same limit in records
+REPLY_TIMEOUT_S = 5.0  # for the head of the chain to reply to a read, in addition to the long-poll time
+CLOSE_TIMEOUT_S = 3.0  # for the final request; if it fails, the masters only keep the appender's state longer
 
 _NO_TAIL = ChunkHandle(b"")
-_running: set[Appender] = set()  # of this process, and of those that it descends from
+_running: set[Appender] = set()  # includes appenders inherited across a fork
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class _Target:
-    """The tail in use: its head, and what opens it."""
+    """The current tail: its chunk handle, its access token and the address of the head of its chain."""
 
     handle: ChunkHandle
     token: bytes
@@ -61,7 +61,7 @@ class _Target:
 
 @dataclass(frozen=True, slots=True)
 class _Broken:
-    """The tail that was in use and is over; whom to leave out of the next one, and what that must be able to take."""
+    """A tail that is no longer usable, the servers to exclude from the next one, and the space needed in it."""
 
     handle: ChunkHandle = _NO_TAIL
     failed: tuple[str, ...] = ()
@@ -70,7 +70,7 @@ class _Broken:
 
 @dataclass(slots=True)
 class _Pending:
-    """A record that waits for its offset."""
+    """A record that has not been acknowledged yet."""
 
     data: Buffer
     size: int
@@ -79,11 +79,11 @@ class _Pending:
 
 
 class Appender:
-    """Appends records to one file. Thread-safe; a context manager, or `close` it.
+    """Appends records to one file. Thread-safe. Use it as a context manager or call `close`.
 
-    A record whose future has a result is in the file exactly once, whole, at that offset, and stays there. When a
-    future has an error, its record and those after it may be in the file or not: nothing more is sent. A new `Appender`
-    with the same `identity` then finds out (`last_sequence`) and goes on.
+    When a record's future has a result, the record is durably in the file at that offset, complete and exactly once.
+    When a future has an error, the appender stops, and that record and all later ones may or may not be in the file. To
+    recover, create a new `Appender` with the same `identity` and continue after its `last_sequence`.
     """
 
     def __init__(
@@ -97,10 +97,13 @@ class Appender:
         identity: bytes | None = None,
         inode: int = 0,
     ) -> None:
-        """`identity`: of an earlier appender of this file that is to be continued; raise as `OpenTail` then. `inode`:
-        only to this file, whatever comes to its path."""
+        """Create an appender; it contacts the cluster here only if `identity` is given.
+
+        `identity` resumes an earlier appender of this file and can raise the errors of `OpenTail`. A nonzero `inode`
+        restricts the appender to that file, even if another file takes over the path.
+        """
         if identity is not None and len(identity) != ID_SIZE:
-            raise errors.InvalidArgument(f"the identity of an appender has {ID_SIZE} bytes, not {len(identity)}")
+            raise errors.InvalidArgument(f"appender identity must be {ID_SIZE} bytes, got {len(identity)}")
         self.path = path
         self.identity = identity or os.urandom(ID_SIZE)
         self._masters = masters
@@ -109,14 +112,14 @@ class Appender:
         self._create = create
         self._target: _Target | None = None
         self._record_size_max = 0
-        self._inode = inode  # of the file, once it is known: what is sent again must not reach another one
-        self._acknowledged = 0  # sequence of the last record whose outcome is known
-        self._is_in_doubt = identity is not None  # records behind that one were sent, and may be in the file
+        self._inode = inode  # set by the first reply, so that a retry cannot reach another file at the path
+        self._acknowledged = 0  # sequence number of the last acknowledged record
+        self._is_in_doubt = identity is not None  # later records were sent and may be in the file
         self._changed = threading.Condition()
         self._waiting: deque[_Pending] = deque()
         self._waiting_size = 0
         self._in_flight = 0
-        self._telling: dict[int, Sequence[_Pending]] = {}  # by thread: what it tells the outcomes of at this moment
+        self._telling: dict[int, Sequence[_Pending]] = {}  # by thread: the records whose futures it is resolving
         self._is_closing = False
         self._failure: DfsError | None = None
         self._owner = ForkGuard()
@@ -125,9 +128,10 @@ class Appender:
         self._thread: threading.Thread | None = None
 
     def _resume(self, deadline: Deadline) -> int:
-        """Return the last record of this identity that is in the file.
+        """Return the sequence number of this identity's last record in the file.
 
-        The tail is sealed before: what the earlier appender may still have on its way names that tail, and is refused.
+        The tail is sealed first. That fences the earlier appender: its in-flight requests name the sealed tail and are
+        rejected.
         """
         before = self._open(_Broken(), deadline)
         self._open(_Broken(before.handle), deadline)
@@ -135,10 +139,10 @@ class Appender:
 
     @property
     def last_sequence(self) -> int:
-        """How many records of this identity are in the file, as far as it is known: they count from 1.
+        """The number of records of this identity that are known to be in the file. Sequence numbers start at 1.
 
-        An identity is one program's at a time. Of one that was closed, or silent for more than a day, the masters know
-        nothing: this is 0 then.
+        Only one program may use an identity at a time. The masters forget an identity that was closed or has been idle
+        for more than a day; resuming such an identity gives 0.
         """
         self._owner.check()
         with self._changed:
@@ -147,24 +151,25 @@ class Appender:
     # --- appending ----------------------------------------------------------------------------------------
 
     def append(self, data: Buffer) -> Future[int]:
-        """Take a record; the future tells its offset in the file when it is durable on all servers of its chain.
+        """Queue a record and return a future for its offset in the file.
 
-        Waits while too much waits to be sent. `data` must not change before the outcome is known.
+        The future resolves when the record is durable on all servers of its chain. The call blocks while the queue is
+        full. Do not modify `data` until the future is done.
         """
         self._owner.check()
         size = memoryview(data).nbytes
         if not size:
-            raise errors.InvalidArgument("a record has at least one byte")
+            raise errors.InvalidArgument("a record must have at least one byte")
         if self._record_size_max and size > self._record_size_max:
             raise _too_large(size, self._record_size_max)
-        pending = _Pending(data, size, crc32c(data), Future())  # here: the sending thread has other things to wait for
+        pending = _Pending(data, size, crc32c(data), Future())  # computed here to keep the sender thread free
         deadline = Deadline.after(self._timeout_s)
         with self._changed:
             while self._is_full(size) and self._failure is None:
                 self._changed.wait(deadline.check("waiting for earlier records of this appender"))
             self._check()
             if self._is_closing:
-                raise errors.InvalidArgument("this appender is closed; make a new one")
+                raise errors.InvalidArgument("this appender is closed; create a new one")
             if self._thread is None:
                 self._thread = begin(threading.Thread(target=self._run, name="dfs-appender", daemon=True))
                 _running.add(self)
@@ -174,7 +179,7 @@ class Appender:
         return pending.outcome
 
     def _check(self) -> None:
-        """Raise what ended this appender. Its traceback would keep all calls that failed, and their records."""
+        """Raise the error that stopped this appender. Reset its traceback, which would keep failed records alive."""
         if self._failure is not None:
             raise self._failure.with_traceback(None)
 
@@ -183,22 +188,22 @@ class Appender:
         return too_large or len(self._waiting) >= WAITING_COUNT_MAX
 
     def flush(self) -> None:
-        """Return when the outcome of every record taken so far is known; raise the error of one that failed."""
+        """Wait until all queued records are acknowledged; raise the error if one failed."""
         self._owner.check()
         with self._changed:
             if self._waiting and threading.current_thread() is self._thread:
-                raise errors.InvalidArgument("who is told of a record cannot wait for later ones; flush elsewhere")
+                raise errors.InvalidArgument("cannot flush from a record's callback while later records are queued")
             while (self._waiting or self._in_flight) and self._failure is None:
                 self._changed.wait()
-            own = threading.get_ident()  # this may be asked by who hears of an outcome: he does not wait for himself
+            own = threading.get_ident()  # a future's callback may call this, and must not wait for itself
             telling = [item.outcome for thread, items in self._telling.items() if thread != own for item in items]
         wait_told(telling)
         self._check()
 
     def close(self) -> None:
-        """Flush, and let the masters forget this appender: it is never continued. Again is harmless."""
+        """Flush, then release the identity, which cannot be resumed afterwards. Idempotent."""
         if not self._owner.is_here:
-            return  # its records are those of the process that made it
+            return  # after a fork, the records belong to the parent process
         with self._changed:
             is_first, self._is_closing = not self._is_closing, True
             self._changed.notify_all()
@@ -209,12 +214,11 @@ class Appender:
         if is_first and self._acknowledged:
             try:
                 self._send((), Deadline.after(min(CLOSE_TIMEOUT_S, self._timeout_s)), is_closing=True)
-            except DfsError as error:  # it is forgotten after a day then
+            except DfsError as error:  # the identity then expires after a day
                 log.debug("appender_not_closed", path=self.path, reason=error.message)
 
     def _settle(self) -> None:
-        """Wait for records that nobody will wait for: the program ends, or closes the client, and forgot to close this.
-        Harmless at any other time."""
+        """Flush an appender that is still open when its client closes or the process exits; warn on failure."""
         if not self._owner.is_here or threading.current_thread() is self._thread:
             return
         with self._changed:
@@ -223,14 +227,14 @@ class Appender:
         try:
             self.flush()
         except DfsError as error:
-            text = f"{error.message}; close appenders, or use them in a `with` block, to hear of it in time"
+            text = f"{error.message}; close appenders, or use them in a `with` block, to get such errors as exceptions"
             warnings.warn(text, RuntimeWarning, stacklevel=2)
 
     def abandon(self) -> None:
-        """Stop without waiting; records without an outcome may be in the file or not. The identity stays known."""
+        """Stop without waiting. Unacknowledged records may or may not be in the file; the identity can be resumed."""
         if not self._owner.is_here:
             return
-        text = "the appender was abandoned; its last records may be in the file or not"
+        text = "the appender was abandoned; its last records may or may not be in the file"
         self._give_up(errors.DeadlineExceeded(text))
 
     def __enter__(self) -> Appender:
@@ -242,21 +246,21 @@ class Appender:
         else:
             self.abandon()
 
-    # --- the thread that sends -------------------------------------------------------------------------------
+    # --- sender thread ---------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """The root of the appender's thread."""
+        """Send batches until the appender closes or fails (thread entry point)."""
         batch: list[_Pending] = []
         try:
-            self._open(_Broken(), Deadline.after(self._timeout_s))  # also tells how large a batch may be
+            self._open(_Broken(), Deadline.after(self._timeout_s))  # the reply also gives the maximum batch size
             while batch := self._next_batch():
                 reply = self._send(batch, Deadline.after(self._timeout_s))
                 self._finish(batch, reply)
         except DfsError as error:
             self._give_up(error, batch)
-        except Exception as error:  # a thread root: whoever waits must hear of it
+        except Exception as error:  # an unexpected error must not leave callers waiting
             log.exception("appender_crashed", path=self.path)
-            self._give_up(errors.ProtocolError(f"the appender met a bug: {error!r}"), batch)
+            self._give_up(errors.ProtocolError(f"internal error in the appender: {error!r}"), batch)
         finally:
             _running.discard(self)
 
@@ -289,7 +293,7 @@ class Appender:
         self._tell(batch, reply.offsets)
 
     def _give_up(self, error: DfsError, batch: Sequence[_Pending] = ()) -> None:
-        """End for ever, and tell all records that wait, those of `batch` first."""
+        """Stop permanently and fail the futures of `batch`, then those of all queued records."""
         with self._changed:
             self._is_closing = True
             self._failure = error = self._failure or error
@@ -299,7 +303,7 @@ class Appender:
         self._tell(failed, repeat(error))
 
     def _tell(self, items: Sequence[_Pending], outcomes: Iterable[int | DfsError]) -> None:
-        """Tell outcomes, without the lock: who hears of one may wait for somebody who waits for the lock."""
+        """Resolve futures without holding the lock: a callback may wait for a thread that needs it."""
         try:
             for item, outcome in zip(items, outcomes, strict=False):
                 if not item.outcome.set_running_or_notify_cancel():
@@ -315,7 +319,7 @@ class Appender:
     # --- sending -----------------------------------------------------------------------------------------------
 
     def _send(self, batch: Sequence[_Pending], deadline: Deadline, *, is_closing: bool = False) -> m.AppendRecordsReply:
-        """Append a batch, again at each new tail under the same sequences, until its outcome is known."""
+        """Append a batch, retrying on a new tail with the same sequence numbers until it is acknowledged."""
         sequence = self._acknowledged + 1
         records = tuple(item.data for item in batch)
         lengths, crcs = tuple(item.size for item in batch), tuple(item.crc for item in batch)
@@ -362,10 +366,10 @@ class Appender:
             return expect(channel.receive(sending).message, m.AppendRecordsReply)
 
     def _open(self, broken: _Broken, deadline: Deadline, *, is_again: bool = False, may_create: bool = True) -> _Target:
-        """Ask for the tail to use.
+        """Ask the leader for the tail to append to.
 
-        `is_again`: for records that were sent before, and may be in the file. `may_create`: not for one that only says
-        goodbye, which must not bring back a file that was renamed or deleted.
+        `is_again` means that the records were sent before and may be in the file. `may_create` is false for the closing
+        request, which must not recreate a file that was renamed or deleted.
         """
         is_created = self._create and may_create
         request = m.OpenTail(
@@ -377,28 +381,28 @@ class Appender:
             raise self._failed(error) from None
         except DfsError as error:
             if is_again:
-                error.message += "; the records without an offset may be in the file or not"
+                error.message += "; unacknowledged records may or may not be in the file"
                 error.details[errors.MAY_HAVE_HAPPENED] = "yes"
             raise
         tail, heads = reply.tail, pick(reply.servers, reply.tail.chain[:1])
         if not heads:
-            raise errors.ProtocolError("a master opened a tail on no server; is it of another version?")
+            raise errors.ProtocolError("a master returned a tail without chunk servers; check that its version matches")
         self._record_size_max = reply.record_size_max
         self._inode = reply.inode
         self._target = _Target(tail.handle, tail.token, heads[0].address)
         return self._target
 
     def _failed(self, error: DfsError) -> errors.DeadlineExceeded:
-        """Return the error of records for which there was no time; it tells whether they may be in the file."""
+        """Return the timeout error for unacknowledged records, stating whether they may be in the file."""
         where, details = "are not in the file", {}
         if self._is_in_doubt:
-            where, details = "may be in the file or not", {errors.MAY_HAVE_HAPPENED: "yes"}
-        text = f"appending to {self.path!r} did not succeed; the records without an offset {where} ({error.message})"
+            where, details = "may or may not be in the file", {errors.MAY_HAVE_HAPPENED: "yes"}
+        text = f"could not append to {self.path!r}; unacknowledged records {where} ({error.message})"
         return errors.DeadlineExceeded(text, **details)
 
 
 def finish_appending(pool: ChannelPool | None = None) -> None:
-    """Let what was appended reach its files before a client, or this process, ends."""
+    """Flush the open appenders that use `pool`, or all of them, before a client closes or the process exits."""
     for appender in tuple(_running):
         if pool in (None, appender.pool):
             appender._settle()
@@ -408,7 +412,7 @@ atexit.register(finish_appending)
 
 
 def _broken_by(error: DfsError, target: _Target) -> _Broken:
-    """Return what to tell the masters about a tail at which an attempt failed."""
+    """Return the failure report for the masters after an append to `target` failed."""
     if not isinstance(error, errors.TailClosed | errors.ConnectionFailed | errors.DeadlineExceeded):
         return _Broken()
     failed = error.details.get("failed", "")
@@ -420,26 +424,26 @@ def _broken_by(error: DfsError, target: _Target) -> _Broken:
 
 def _too_large(size: int, size_max: int) -> errors.LimitExceeded:
     return errors.LimitExceeded(
-        f"a record of {size} bytes is over the limit of {size_max} (a quarter of a chunk); append it as a file"
+        f"a record of {size} bytes exceeds the limit of {size_max} (a quarter of a chunk); append it as a file"
     )
 
 
 @dataclass(frozen=True, slots=True)
 class Records:
-    """Whole records from file offset `offset` on, verified; the committed ones end at file offset `committed`."""
+    """Complete, verified records starting at file offset `offset`. Committed data ends at file offset `committed`."""
 
     offset: int
     records: tuple[memoryview, ...]
     committed: int
 
     def between(self, start: int, end: int) -> bytes:
-        """Return those bytes of the records that lie in [start, end)."""
+        """Return the bytes of the records in the file range [start, end)."""
         data = b"".join(self.records)
         return data[max(0, start - self.offset) : max(0, end - self.offset)]
 
 
 class TailSource:
-    """The open tail of one file, as a master located it."""
+    """Reads a file's open tail from the head of its chain."""
 
     def __init__(self, pool: ChannelPool, tail: LocatedTail, servers: tuple[ServerInfo, ...], timeout_s: float) -> None:
         self._pool = pool
@@ -447,19 +451,19 @@ class TailSource:
         self._tail = tail
         heads = pick(servers, tail.chain[:1])
         if not heads:
-            raise errors.ProtocolError("a master located a tail on no server; is it of another version?")
+            raise errors.ProtocolError("a master returned a tail without chunk servers; check that its version matches")
         self._address = heads[0].address
         self.handle = tail.handle
         self.base = tail.base
 
     def committed(self) -> int:
-        """Return the file offset where the committed records end; raise as `read`."""
+        """Return the file offset at which the committed records end; raise the same errors as `read`."""
         return self.read(self.base, 0).committed
 
     def read(self, offset: int, size_max: int = m.GROUP_SIZE_MAX, *, wait_s: float = 0.0) -> Records:
-        """Return whole records from the one that holds file offset `offset` on; none when there are none in time.
+        """Return complete records, starting with the one that contains `offset`; wait up to `wait_s` for the first.
 
-        Raise `TailClosed` when it was sealed, `TokenExpired`, `ConnectionFailed` or `ChunkCorrupt`.
+        Raise `TailClosed` if the tail was sealed, or `TokenExpired`, `ConnectionFailed` or `ChunkCorrupt`.
         """
         handle, token = self._tail.handle, self._tail.token
         request = m.ReadTail(handle, token, offset - self.base, size_max, round(wait_s * 1000))

@@ -1,6 +1,6 @@
-"""Modes, owners, times, symbolic links and extended attributes, under the names and with the arguments of `os`.
+"""Modes, owners, timestamps, symbolic links and extended attributes, with the names and arguments of `os`.
 
-Nobody is refused anything for a mode or an owner: they are kept for those who ask.
+The masters store modes and owners but do not enforce permissions.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from dfs.feature_level import LEVEL_ATTRIBUTES
 from dfs.net import messages as m
 from dfs.net.parts import TIME_MS_MAX, TIME_NOW, FileStatus, Kind, LocatedFile, NewAttributes
 
-MODES = {Kind.FILE: stat.S_IFREG | 0o644, Kind.DIRECTORY: stat.S_IFDIR | 0o755}  # where the masters keep none yet
+MODES = {Kind.FILE: stat.S_IFREG | 0o644, Kind.DIRECTORY: stat.S_IFDIR | 0o755}  # defaults at feature level 1
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
 
 
 class AttributeCalls(Caller):
-    """The part of `DfsClient` that is about attributes. With `follow_symlinks` false a link itself is meant."""
+    """The attribute methods of `DfsClient`. With `follow_symlinks=False` they act on a symbolic link itself."""
 
-    _has_level = False  # the masters were seen to know conditions and attributes; they never forget them
+    _has_level = False  # the cluster supports attributes and preconditions; the feature level never decreases
 
     if TYPE_CHECKING:
 
         def stat(self, path: str) -> FileStatus: ...
 
     def chmod(self, path: str, mode: int, *, follow_symlinks: bool = True) -> None:
-        """Set the permissions of a file or directory."""
+        """Set the permission bits of a file or directory."""
         self.set_attributes(path, NewAttributes(mode=mode), follow_symlinks=follow_symlinks)
 
     def chown(self, path: str, uid: int, gid: int, *, follow_symlinks: bool = True) -> None:
-        """Set owner and group, as numbers; -1 leaves one as it is."""
+        """Set the numeric owner and group; -1 leaves a value unchanged."""
         new = NewAttributes(uid=None if uid == -1 else uid, gid=None if gid == -1 else gid)
         self.set_attributes(path, new, follow_symlinks=follow_symlinks)
 
@@ -50,9 +50,10 @@ class AttributeCalls(Caller):
         ns: tuple[int, int] | None = None,
         follow_symlinks: bool = True,
     ) -> None:
-        """Set the modification time to the second of `times` (seconds) or `ns` (nanoseconds), or to now.
+        """Set the modification time from `times` (seconds) or `ns` (nanoseconds), by default to the current time.
 
-        It is kept in microseconds. The first one, of the last access, is not kept.
+        Both are (atime, mtime) pairs, as in `os.utime`. The access time is ignored. The modification time is stored in
+        microseconds and clamped to the years 1970 to 9999.
         """
         if times is not None and ns is not None:
             raise InvalidArgument("give `times` or `ns`, not both")
@@ -63,7 +64,10 @@ class AttributeCalls(Caller):
     def set_attributes(
         self, path: str, attributes: NewAttributes, *, follow_symlinks: bool = True, inode: int = 0, version: int = 0
     ) -> FileStatus:
-        """Change all that is given, at once; with `inode` or `version` only if it still has that (`Conflict`)."""
+        """Set all given attributes atomically and return the new status.
+
+        A nonzero `inode` or `version` is a precondition: raise `Conflict` if the file has a different one.
+        """
         path = paths.normalise(path)
         reply = self._change(
             lambda call: m.SetAttributes(call, path, attributes, not follow_symlinks, inode, version), m.StatReply
@@ -78,9 +82,10 @@ class AttributeCalls(Caller):
         exclusive: bool = True,
         parents: bool = False,
     ) -> FileStatus:
-        """Make an empty file, or by the type in the mode a pipe, a socket or a device; raise `AlreadyExists`.
+        """Create an empty file, or a FIFO, socket or device node if the mode in `attributes` has that type.
 
-        Unless it is `exclusive`, a file that is there stays as it is, and its status is returned.
+        If the file exists, raise `AlreadyExists`; with `exclusive=False`, leave it unchanged and return its status.
+        `parents` creates missing parent directories.
         """
         path, new = paths.normalise(path), attributes or creator()
         reply = self._change(lambda call: m.CreateFile(call, path, new, exclusive, parents), m.StatReply)
@@ -89,25 +94,25 @@ class AttributeCalls(Caller):
     # --- symbolic links -----------------------------------------------------------------------------
 
     def symlink(self, src: str, dst: str) -> None:
-        """Make the symbolic link `dst` that names `src`, which is kept as it is typed."""
+        """Create the symbolic link `dst` with the target `src`. The target is stored verbatim."""
         dst, link = paths.normalise(dst), _link_bytes(src)
         self._change(lambda call: m.CreateFile(call, dst, creator(), True, False, link), m.StatReply)
 
     def readlink(self, path: str) -> str:
-        """Return what a symbolic link names."""
+        """Return the target of a symbolic link; raise `InvalidArgument` if `path` is not one."""
         status = self.lstat(path)
         if not stat.S_ISLNK(status.mode):
-            raise InvalidArgument(f"{path!r} is no symbolic link")
+            raise InvalidArgument(f"{path!r} is not a symbolic link")
         return paths.decode_name(status.link)
 
     def lstat(self, path: str) -> FileStatus:
-        """Return what is known about a path, of a symbolic link about itself."""
+        """Return the status of `path` without following a final symbolic link."""
         return self._status(path, is_itself=True)
 
     # --- extended attributes ------------------------------------------------------------------------
 
     def getxattr(self, path: str, attribute: str, *, follow_symlinks: bool = True) -> bytes:
-        """Return the value of an extended attribute; raise `NoAttribute`."""
+        """Return the value of an extended attribute; raise `NoAttribute` if it does not exist."""
         for name, value in self._status(path, is_itself=not follow_symlinks, with_xattrs=True).xattrs:
             if name == attribute:
                 return value
@@ -120,46 +125,46 @@ class AttributeCalls(Caller):
     def setxattr(
         self, path: str, attribute: str, value: bytes, flags: int = 0, *, follow_symlinks: bool = True
     ) -> None:
-        """Set an extended attribute; `flags` may be os.XATTR_CREATE or os.XATTR_REPLACE.
+        """Set an extended attribute; `flags` may be `os.XATTR_CREATE` or `os.XATTR_REPLACE`.
 
-        Those of one file may have 16 KiB together, with their names.
+        The names and values of one file's extended attributes are limited to 16 KiB in total.
         """
         new = NewAttributes(xattrs=((attribute, bytes(value)),), xattr_flags=flags)
         self.set_attributes(path, new, follow_symlinks=follow_symlinks)
 
     def removexattr(self, path: str, attribute: str, *, follow_symlinks: bool = True) -> None:
-        """Remove an extended attribute; raise `NoAttribute`."""
+        """Remove an extended attribute; raise `NoAttribute` if it does not exist."""
         self.set_attributes(path, NewAttributes(xattrs=((attribute, None),)), follow_symlinks=follow_symlinks)
 
-    # --- inside -------------------------------------------------------------------------------------
+    # --- internal -----------------------------------------------------------------------------------
 
     def _status(self, path: str, *, is_itself: bool = False, with_xattrs: bool = False) -> FileStatus:
-        """Return what the leader says of a path."""
+        """Return the status of `path` from the leader."""
         path = paths.normalise(path)
         status = self._ask(m.Stat(path, 0, is_itself, with_xattrs), m.StatReply).status
         return told(status, path)
 
     def _grown(self, reply: m.StatReply, path: str) -> FileStatus:
-        """Return a status with the bytes that were appended lately, as far as their servers can be asked."""
+        """Return the reply's status, with the size of the open tail included if its chunk server is reachable."""
         if reply.is_open:
-            with contextlib.suppress(DfsError):  # what was asked for is done all the same
+            with contextlib.suppress(DfsError):  # the change itself has succeeded
                 return self.stat(path)
         return reply.status
 
     def _new(self, attributes: NewAttributes | None) -> NewAttributes:
-        """Return what something new is made with: by itself it belongs to the user of this process."""
+        """Return the attributes for a new file or directory; the owner defaults to the user of this process."""
         if attributes is None:
             return creator()
-        if attributes.xattrs:  # without a mode people can live
+        if attributes.xattrs:  # at feature level 1 a mode may be dropped silently, but extended attributes may not
             self._require_attributes()
         return attributes if attributes.creator else msgspec.structs.replace(attributes, creator=creator().creator)
 
     def _require_attributes(self) -> None:
-        """Raise `Unsupported` unless the masters heed conditions and attributes: older ones pass over such fields."""
+        """Raise `Unsupported` at feature level 1, where masters ignore attributes and preconditions."""
         if not self._has_level:
             level = self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).level
             if level < LEVEL_ATTRIBUTES:
-                raise Unsupported("the cluster cannot do this yet: finish its upgrade (dfs admin finish-upgrade)")
+                raise Unsupported("the cluster's feature level is too low for this; run `dfs admin finish-upgrade`")
             self._has_level = True
 
 
@@ -169,27 +174,27 @@ def _link_bytes(target: paths.AnyPath) -> bytes:
 
 
 def creator() -> NewAttributes:
-    """Return what makes this process's user the owner of something new."""
+    """Return attributes that make the user of this process the owner of a new file or directory."""
     return NewAttributes(creator=(os.getuid(), os.getgid()))
 
 
 def kept_time_us(time_ns: int) -> int:
-    """Return a time as the cluster keeps it: in microseconds, at the nearest moment from 1970 to the year 9999."""
+    """Convert a time to the stored form: microseconds, clamped to the years 1970 to 9999."""
     return min(max(0, time_ns // 1000), TIME_MS_MAX * 1000)
 
 
 def attributes_of(facts: os.stat_result) -> NewAttributes:
-    """Return what a local file has: its mode and time, and its owner where this process may give files away, too."""
+    """Return a local file's mode and modification time, and its owner if this process runs as root."""
     uid, gid = (facts.st_uid, facts.st_gid) if os.geteuid() == 0 else (None, None)
     mtime_us = kept_time_us(facts.st_mtime_ns)
     return NewAttributes(stat.S_IMODE(facts.st_mode), uid, gid, mtime_us, creator=creator().creator)
 
 
 def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) -> None:
-    """Give a local file the mode and time of one of the cluster, and its owner where this process may.
+    """Apply a cluster file's mode and modification time to a local file, and its owner if running as root.
 
-    Of a master that keeps no modes it gets the time; likewise on a disk that keeps none, as FAT. As with `cp -p`, a
-    program does not run as its owner or group (setuid, setgid) when that is another one here.
+    Only the time is set if the master reports no mode or the local file system has none (FAT). As with `cp -p`, setuid
+    and setgid are cleared if the owner or group could not be preserved.
     """
     if status.mode:
         mode = stat.S_IMODE(status.mode)
@@ -207,7 +212,7 @@ def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) ->
 
 
 def told(status: FileStatus, path: str) -> FileStatus:
-    """Return a status under the path that was asked for, with default attributes where a master told none."""
+    """Return `status` with the requested path, and with default attributes if the master reported none."""
     if status.mode and status.path == path:
         return status
     if status.mode:

@@ -1,4 +1,4 @@
-"""The file system as a program sees it: `DfsClient`, thin over the masters' calls and the bulk transfers."""
+"""`DfsClient`: the file system API, a thin layer over master requests and the read and write paths."""
 
 from __future__ import annotations
 
@@ -65,24 +65,26 @@ from dfs.paths import AnyPath
 T = TypeVar("T", bound=m.Message)
 WritingMode = Literal["wb", "xb", "ab"]
 
-TIMEOUT_S = 30.0  # default of every call
-PARALLEL = 4  # default number of chunks that are read at once
+TIMEOUT_S = 30.0  # default for every call
+PARALLEL = 4  # default number of chunks read concurrently
 PARALLEL_MAX = 32
-FOLLOW_PAUSE_S = 0.2  # between two looks at a file to which no records are appended
-STALE_MAX_S = 86_400.0  # the oldest answer that may be asked for
-TEXT_BUFFER_SIZE = 256 * 1024  # bytes of a text file that are fetched at once
-SEEN_S = 10.0  # so long a put relies on what `stat` has just told; the commit has the last word in any case
+FOLLOW_PAUSE_S = 0.2  # polling interval of `follow` while the file has no open tail
+STALE_MAX_S = 86_400.0  # upper limit of `stale_s`
+TEXT_BUFFER_SIZE = 256 * 1024  # read buffer of a file opened in text mode, in bytes
+SEEN_S = 10.0  # how long `put` may reuse the last `stat` for its early check; the commit checks again
 
 __all__ = ["DfsClient", "FileChecksum"]
 
 
 class DfsClient(LockCalls):
-    """One process's access to a cluster. Thread-safe; use it as a context manager, or `close` it. A child of a fork
-    needs one of its own.
+    """A client of one cluster. Thread-safe. Use it as a context manager or call `close`.
 
-    Every `path` is absolute or taken from `/`. `timeout_s` bounds a metadata call as a whole, and the time for which a
-    bulk transfer may make no progress at all. With `stale_s` what stat, list and reads of content tell may be so old:
-    any master answers then that can prove it, also while none leads. Errors are those of dfs.errors.
+    A forked child must create its own client. Relative paths are resolved from `/`. Errors are from `dfs.errors`.
+
+    `timeout_s` limits the total time of a metadata call, and the time a transfer may stall. `replication` is the number
+    of replicas for new files (0: the cluster's default). `parallel` is the number of chunks read concurrently, from 1
+    to 32. A nonzero `stale_s` lets `stat`, listings and reads return data up to that many seconds old; any master that
+    is provably that recent can then reply, even without a leader.
     """
 
     def __init__(
@@ -97,14 +99,14 @@ class DfsClient(LockCalls):
     ) -> None:
         if not isinstance(access, ClusterAccess):
             raise InvalidArgument(
-                f"{access!r} is no ClusterAccess; DfsClient.connect takes the name of a cluster.ini, or none"
+                f"{access!r} is not a ClusterAccess; use DfsClient.connect to connect with a cluster.ini"
             )
         if not timeout_s > 0:
-            raise InvalidArgument(f"a timeout of {timeout_s} s is not positive; nothing could ever succeed")
+            raise InvalidArgument(f"the timeout must be positive, got {timeout_s} s")
         if not 1 <= parallel <= PARALLEL_MAX:
-            raise InvalidArgument(f"{parallel} parallel transfers are asked for; allowed are 1 to {PARALLEL_MAX}")
+            raise InvalidArgument(f"the number of parallel transfers must be 1 to {PARALLEL_MAX}, got {parallel}")
         if not 0 <= stale_s <= STALE_MAX_S:
-            raise InvalidArgument(f"an age of {stale_s} s cannot be allowed; from 0 to {STALE_MAX_S:.0f} can")
+            raise InvalidArgument(f"the allowed staleness must be 0 to {STALE_MAX_S:.0f} s, got {stale_s} s")
         _check_replication(replication)
         self.access = access
         self._rules: dict[str, Any] = {"timeout_s": timeout_s, "replication": replication, "parallel": parallel}
@@ -119,8 +121,8 @@ class DfsClient(LockCalls):
         self._reader = ReplicaReader(
             self._pool, health, self._local, timeout_s, rack=reads.rack, is_hedged=reads.hedged
         )
-        self._seen: tuple[str, Kind | None, float] = "", None, 0.0  # what `stat` found last, and when
-        self._known_directory = ""  # the last one that a file was to be made in
+        self._seen: tuple[str, Kind | None, float] = "", None, 0.0  # path, kind and time of the last `stat`
+        self._known_directory = ""  # the last parent directory that `open` found to exist
         writer, reserve = ChunkWriter(self._pool, health, timeout_s), ChunkReserve(masters, health)
         self._upload = Upload(masters, self._calls, timeout_s, writer, reserve, parallel)
         stale_ms = self._stale_ms = math.ceil(stale_s * 1000)
@@ -137,10 +139,10 @@ class DfsClient(LockCalls):
         stale_s: float = 0.0,
         reads: ReadRules | None = None,
     ) -> DfsClient:
-        """Return a client of the cluster that the command line uses: of the cluster.ini named here or by DFS_CONFIG, of
-        that in the current folder, of the user's settings, or of this machine.
+        """Return a client of the cluster that the `dfs` command would use.
 
-        What is not given is as in the settings (`dfs config`).
+        The search order is: `config`, `DFS_CONFIG`, `cluster.ini` in the current directory, the user's settings, the
+        system-wide `cluster.ini`. `timeout_s`, `replication` and `reads` default to the user's settings (`dfs config`).
         """
         settings_file = settings_path(os.environ)
         settings = Settings.load(settings_file)
@@ -156,7 +158,7 @@ class DfsClient(LockCalls):
         )
 
     def __reduce__(self) -> tuple[Callable[..., DfsClient], tuple[object, ...]]:
-        """A client that is unpickled, in whatever process, is a new one of the same cluster."""
+        """Pickle the configuration only: unpickling creates a new client of the same cluster."""
         return partial(type(self), **self._rules), (self.access,)
 
     def __enter__(self) -> DfsClient:
@@ -166,9 +168,9 @@ class DfsClient(LockCalls):
         self.close()
 
     def close(self) -> None:
-        """Wait for records that were appended, and close all connections; calls after it fail."""
+        """Flush open appenders, release all locks and close all connections. Later calls fail."""
         if not self._owner.is_here:
-            return  # they are those of the process that made this: to end them here would end them there
+            return  # after a fork, closing the shared connections would break them for the parent
         finish_appending(self._pool)
         self._locks.close()
         self._pool.close()
@@ -176,13 +178,13 @@ class DfsClient(LockCalls):
 
     @property
     def read_counts(self) -> ReadCounts:
-        """How the reads of this client were served."""
+        """Counters of this client's local, remote and hedged reads."""
         return self._reader.counts
 
-    # --- looking ------------------------------------------------------------------------------------
+    # --- metadata reads -----------------------------------------------------------------------------
 
     def stat(self, path: AnyPath) -> FileStatus:
-        """Return what is known about a file or directory, through symbolic links; raise `NotFound`."""
+        """Return the status of a file or directory, following symbolic links; raise `NotFound` if it is missing."""
         path = paths.normalise(path)
         try:
             reply = self._look(m.Stat(path, self._stale_ms), m.StatReply)
@@ -193,7 +195,7 @@ class DfsClient(LockCalls):
         return told(self._download.status(path) if reply.is_open else reply.status, path)
 
     def exists(self, path: AnyPath) -> bool:
-        """Return whether `path` names a file or directory."""
+        """Return whether `path` exists, following symbolic links."""
         try:
             self.stat(path)
         except (NotFound, NotADirectory, LinkLoop):
@@ -201,16 +203,17 @@ class DfsClient(LockCalls):
         return True
 
     def list(self, path: AnyPath, *, after: str = "", limit: int | None = None) -> Iterator[FileStatus]:
-        """Yield the entries of a directory by name, fetched in pages; their `path` is the name only.
+        """Yield the entries of a directory, sorted by name. The `path` of each entry is its name only.
 
-        Only those that come behind the name `after`, and at most `limit` of them.
+        The listing starts after the name `after` and has at most `limit` entries. It is fetched in pages, so it is not
+        atomic.
         """
         path, left = paths.normalise(path), math.inf if limit is None else limit
         while left > 0:
             count = int(min(left, m.LIST_LIMIT_MAX))
             reply = self._look(m.ListDirectory(path, after, count, self._stale_ms), m.ListDirectoryReply)
             entries = reply.entries
-            if entries and not entries[0].mode:  # a master tells the attributes of all, or of none
+            if entries and not entries[0].mode:  # a master reports attributes for all entries or for none
                 entries = tuple(told(entry, entry.path) for entry in entries)
             yield from entries
             if not reply.has_more or not entries:
@@ -218,10 +221,10 @@ class DfsClient(LockCalls):
             left, after = left - len(entries), entries[-1].path
 
     def walk(self, path: AnyPath) -> Iterator[tuple[str, FileStatus]]:
-        """Yield (full path, status with the full path) of all that is below a directory, itself left out.
+        """Yield (full path, status) for everything below a directory, excluding the directory itself.
 
-        Depth first, sorted by name in each directory, a directory before its content. For a file: the file alone.
-        What other clients delete meanwhile is left out.
+        The order is depth first and sorted by name, with each directory before its contents. Entries deleted during the
+        walk may be omitted. If `path` is a file, yield only that file.
         """
         root, after, has_more = self.stat(path), "", True
         if root.kind is Kind.FILE:
@@ -234,7 +237,7 @@ class DfsClient(LockCalls):
                 if not after:
                     raise
                 return
-            except Unsupported:  # a master of an earlier release
+            except Unsupported:  # the master is too old for ListTree
                 yield from self._walk_by_directory(root.path)
                 return
             for entry in page.entries:
@@ -243,10 +246,10 @@ class DfsClient(LockCalls):
             after, has_more = page.entries[-1].path if page.entries else "", page.has_more
 
     def list_directories(self, path: AnyPath, start: str = "") -> m.ListDirectoriesReply:
-        """Return a page of whole directories at and below `path`, in columns: what `dfs sync` compares, told cheaply.
+        """Return one page of a recursive listing of `path`, in the compact columnar form that `dfs sync` uses.
 
-        `start`: where the page begins, as a relative path; `next` of the page before. Raise `Unsupported` when the
-        masters are of an earlier release.
+        `start` is the relative path at which the page begins; pass the `next` field of the previous page. Raise
+        `Unsupported` if the masters are too old for this request.
         """
         message = m.ListDirectories(paths.normalise(path), start, self._stale_ms)
         return self._look(message, m.ListDirectoriesReply)
@@ -269,18 +272,18 @@ class DfsClient(LockCalls):
             if entry.kind is Kind.DIRECTORY:
                 stack.append((full, self.list(full)))
 
-    # --- changing names -------------------------------------------------------------------------------
+    # --- namespace changes ----------------------------------------------------------------------------
 
     def make_directory(
         self, path: AnyPath, *, parents: bool = False, attributes: NewAttributes | None = None
     ) -> FileStatus:
-        """Make a directory; with `parents` its missing ancestors too, and an existing one is fine."""
+        """Create a directory. With `parents`, also create missing parents and accept an existing directory."""
         path, new = paths.normalise(path), self._new(attributes)
         try:
             return self._change(lambda call: m.MakeDirectory(call, path, parents, new), m.StatReply).status
         except AlreadyExists:
             with contextlib.suppress(DfsError):
-                if parents and (status := self.stat(path)).kind is Kind.DIRECTORY:  # a link leads there
+                if parents and (status := self.stat(path)).kind is Kind.DIRECTORY:  # a symbolic link to a directory
                     return status
             raise
 
@@ -292,9 +295,9 @@ class DfsClient(LockCalls):
     def delete(
         self, path: AnyPath, *, recursive: bool = False, skip_trash: bool = False, version: int = 0
     ) -> m.DeleteReply:
-        """Move a file (or with `recursive` a directory) to the trash, or release it at once with `skip_trash`.
+        """Move a file, or with `recursive` a directory tree, to the trash. `skip_trash` deletes it permanently.
 
-        With `version` only a file that still has that one (`Conflict`).
+        A nonzero `version` is a precondition: raise `Conflict` if the file has a different version.
         """
         path = paths.normalise(path)
         self._require_condition(version)
@@ -309,11 +312,11 @@ class DfsClient(LockCalls):
         version: int = 0,
         target_version: int = 0,
     ) -> FileStatus:
-        """Move `source` to the full new path `target`, atomically; a file there is replaced with `overwrite`, and an
-        empty directory by a directory.
+        """Rename `source` to the full path `target` atomically.
 
-        With `version` only a file that still has that one, with `target_version` only in the place of a file that has
-        it (`Conflict`).
+        With `overwrite`, a file replaces an existing file, and a directory replaces an empty directory. Nonzero
+        `version` and `target_version` are preconditions on the source and on the replaced file: raise `Conflict` if
+        either differs.
         """
         source, target = paths.normalise(source), paths.normalise(target)
         self._require_condition(version, target_version)
@@ -322,22 +325,22 @@ class DfsClient(LockCalls):
         ).status
 
     def _require_condition(self, *versions: int) -> None:
-        """Raise `Unsupported` when a version is given that masters of an earlier release would not look at."""
+        """Raise `Unsupported` if a version precondition is given at a feature level that would ignore it."""
         if any(versions):
             self._require_attributes()
 
     def copy(self, source: AnyPath, target: AnyPath, *, recursive: bool = False, overwrite: bool = False) -> FileStatus:
-        """Copy without moving a byte: the copy shares the chunks."""
+        """Copy a file, or with `recursive` a directory tree. No data is transferred: the copy shares the chunks."""
         source, target = paths.normalise(source), paths.normalise(target)
         return self._change(lambda call: m.Copy(call, source, target, recursive, overwrite), m.StatReply).status
 
     def touch(self, path: AnyPath, *, mtime_ms: int = 0, no_create: bool = False) -> FileStatus:
-        """Set the time of a file (0 = now), which is made empty when missing unless `no_create`."""
+        """Set the modification time (0: the current time). Create a missing file unless `no_create` is set."""
         path, new = paths.normalise(path), creator()
         return self._change(lambda call: m.Touch(call, path, mtime_ms, no_create, new), m.StatReply).status
 
     def set_replication(self, path: AnyPath, replication: int, *, recursive: bool = False) -> int:
-        """Set the replication goal of a file, or of all files below a directory; return the number of files."""
+        """Set the replication of a file, or with `recursive` of all files in a tree; return the number of files."""
         _check_replication(replication, least=1)
         path = paths.normalise(path)
         reply = self._change(lambda call: m.SetReplication(call, path, replication, recursive), m.SetReplicationReply)
@@ -358,12 +361,14 @@ class DfsClient(LockCalls):
         version: int = 0,
         progress: Callable[[int], None] | None = None,
     ) -> FileStatus:
-        """Store a local file or a stream as `path`, atomically: readers see all of it or nothing.
+        """Store a local file, bytes or a binary stream as `path`, atomically: readers never see a partial file.
 
-        Without `overwrite` nothing may be there yet; with `version` only a file that has that one is replaced
-        (`Conflict`). A stream is read once, from where it stands to its end. `progress` gets the number of newly stored
-        bytes; the numbers sum to the size. Raises `Conflict`, too, when a source file changed while it was read; then
-        nothing is stored.
+        Without `overwrite`, raise `AlreadyExists` if `path` exists. A nonzero `version` replaces only that version of
+        the file and raises `Conflict` otherwise. `Conflict` is also raised, and nothing is stored, if a local file
+        changes while it is read. A stream is read once, from its current position to its end.
+
+        `parents` creates missing parent directories. `progress` is called with byte counts that sum to the file size; a
+        count is negative if the upload restarts.
         """
         _check_replication(replication or 0)
         self._require_condition(version)
@@ -379,29 +384,29 @@ class DfsClient(LockCalls):
     def append(
         self, source: Source, path: AnyPath, *, create: bool = True, progress: Callable[[int], None] | None = None
     ) -> FileStatus:
-        """Add a local file or a stream at the end of `path`, as one atomic range; `create` makes a missing file.
+        """Append a local file, bytes or a binary stream to `path` atomically; `create` creates a missing file.
 
-        Each call makes an extent of its own; when a file has got very many small ones they are merged.
+        Each call adds at least one extent. A file that accumulates many small extents is compacted automatically.
         """
         path = paths.normalise(path)
         commit = m.AppendExtents(NO_CALL, path, (), (), create, creator())
         return self._merged(path, self._upload.store(opened(source), commit, self._replication, progress))
 
     def appender(self, path: AnyPath, *, create: bool = True, identity: bytes | None = None) -> Appender:
-        """Return an appender of records to a file; `identity` continues an earlier one. The caller closes it."""
+        """Return an `Appender` for a file; the caller must close it. `identity` resumes an earlier appender."""
         path, timeout_s = paths.normalise(path), self._timeout_s
         return Appender(self._masters, self._pool, path, timeout_s=timeout_s, create=create, identity=identity)
 
     def append_record(self, path: AnyPath, data: Buffer) -> int:
-        """Append one record, exactly once, and return its offset; for many records use an `appender`."""
+        """Append one record exactly once and return its offset. For many records, `appender` is faster."""
         with self.appender(path) as appender:
             return appender.append(data).result()
 
     def follow(self, path: AnyPath, *, offset: int = 0, pause_s: float = FOLLOW_PAUSE_S) -> Iterator[bytes]:
-        """Yield the content from an offset on, then what is appended as it commits, for ever.
+        """Yield the content from `offset`, then new data as it is committed, indefinitely, like `tail -f`.
 
-        While no records are appended the masters are asked every `pause_s` whether that has begun.
-        Raise `Conflict` when the file is replaced or becomes shorter, `NotFound` when it is deleted.
+        While no appender is active, the masters are polled every `pause_s` seconds. Raise `Conflict` if the file is
+        replaced or truncated, and `NotFound` if it is deleted.
         """
         return self._download.follow(paths.normalise(path), offset, pause_s)
 
@@ -415,23 +420,24 @@ class DfsClient(LockCalls):
         length: int | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> FileStatus:
-        """Fetch a file, or `length` bytes of it from `offset`, verified; return its status.
+        """Download a file, or `length` bytes of it from `offset`, verifying checksums; return the file's status.
 
-        A `Path` target appears complete under its name or not at all; a file that it replaces leaves it its mode
-        and owner. A device, a FIFO or an open descriptor (/dev/stdout, /dev/fd/N) is written into, never replaced.
-        A stream gets the bytes in order. `progress` gets the number of newly fetched bytes (a negative one when the
-        file changed meanwhile and the get starts again).
+        A local file appears atomically; if it replaces a file, it keeps that file's mode and, where permitted, its
+        owner. A device, a FIFO or an open descriptor (/dev/stdout, /dev/fd/N) is written to at its current offset and
+        never replaced. A stream receives the bytes in order.
+
+        `progress` is called with byte counts; a count is negative if the file changed and the download restarts.
         """
         return self._download.get(
             paths.normalise(path), named(target), overwrite=overwrite, offset=offset, length=length, progress=progress
         )
 
     def read(self, path: AnyPath, *, offset: int = 0, length: int | None = None) -> Iterator[memoryview]:
-        """Yield the content in order, verified, in pieces of up to 4 MiB that belong to the caller."""
+        """Yield the verified content in order, in buffers of up to 4 MiB that the caller may keep."""
         return self._download.read(paths.normalise(path), offset=offset, length=length)
 
     def read_file(self, path: AnyPath) -> tuple[FileStatus, bytes]:
-        """Return the status of a file and all its bytes, which are of one version; of a small one by one question."""
+        """Return the status and the complete content of one version of a file."""
         with self._download.open(paths.normalise(path)) as file:
             return file.status, file.read_at(0, file.size)
 
@@ -475,13 +481,15 @@ class DfsClient(LockCalls):
         replication: int | None = None,
         commit: bool = True,
     ) -> DfsFile | DfsWriter | io.TextIOWrapper:
-        """Open a file as Python's `open` does: to read ("rb", "r"), to write or replace ("wb", "w"), to write a new one
-        ("xb", "x"), or to add to its end ("ab", "a"); without "b" it is text, UTF-8 unless `encoding` says otherwise.
+        """Open a file for reading ("r"), writing ("w"), exclusive creation ("x") or appending ("a").
 
-        One that is read keeps to the version that is there now. What is written is sent meanwhile, and there at once
-        when the file is closed; a `with` block that fails stores nothing. With `parents` missing directories are made.
-        Without `commit` a closed file waits until its own `commit` is called, or `discard`. The caller closes the file,
-        before this client.
+        With "b" in the mode the file is binary; otherwise it is text, by default UTF-8. Modes with "+" are not
+        supported. Close the file before closing the client.
+
+        A reader sees the version that existed when it was opened. A writer uploads data as it is written and commits it
+        atomically on `close`; if its `with` block raises, nothing is stored. `parents` creates missing parent
+        directories. With `commit=False`, `close` does not commit: call `commit` or `discard` on the `DfsWriter`
+        afterwards.
         """
         path = paths.normalise(path)
         action = checked_mode(mode, encoding, errors, newline)
@@ -507,14 +515,14 @@ class DfsClient(LockCalls):
         return TextWriter(writer, encoding or "utf-8", errors, newline) if is_text else writer
 
     def _check_writable(self, path: str, action: str, *, parents: bool) -> int:
-        """Raise what opening a local file for writing would; return where that begins."""
+        """Raise the errors that opening a local file for writing would raise; return the initial position."""
         try:
             status = self.stat(path)
         except NotFound:
             above = paths.parent(path)
-            if parents and action == "a":  # the call that adds to a file makes no directories
+            if parents and action == "a":  # AppendExtents does not create parent directories
                 self.make_directory(above, parents=True)
-            elif not parents and self._known_directory != above:  # looked at once for all files in it
+            elif not parents and self._known_directory != above:  # check once for consecutive files in a directory
                 if self.stat(above).kind is Kind.FILE:
                     raise NotADirectory(f"{above!r} is a file, not a directory").about(path) from None
                 self._known_directory = above
@@ -522,16 +530,16 @@ class DfsClient(LockCalls):
         if status.kind is Kind.DIRECTORY:
             raise IsADirectory(f"{path!r} is a directory; give the name of a file in it").about(path)
         if action == "x":
-            text = f"{path!r} exists already; open it with mode 'w' to replace it, 'a' to add to it"
+            text = f"{path!r} already exists; open it with mode 'w' to replace it or 'a' to append to it"
             raise AlreadyExists(text).about(path)
         return status.size if action == "a" else 0
 
     def transaction(self, *, parents: bool = False) -> Transaction:
-        """Return a `with` block for several files that appear at one instant, all or none."""
+        """Return a `Transaction`, which commits several files atomically; `parents` creates missing directories."""
         return Transaction(self, parents=parents)
 
     def checksum(self, path: AnyPath) -> FileChecksum:
-        """Return the CRC32C of the content, composed from the chunks' checksums; only parts of chunks are read.
+        """Return the CRC32C of the content, combined from the chunk checksums. Only partly used chunks are read.
 
         Different CRCs prove different content, but equal CRCs do not prove equal content.
         """
@@ -546,11 +554,11 @@ class DfsClient(LockCalls):
         version: int = 0,
         progress: Callable[[int], None] | None = None,
     ) -> FileStatus:
-        """Put bytes over those of an existing file from `offset` on, atomically; past its end it grows.
+        """Overwrite part of an existing file at `offset` atomically, extending the file if necessary.
 
-        Between the end and an `offset` behind it there will be a hole, which is read as zeros. With `version` only if
-        the file still has that one (`Conflict`). Each call makes new chunks of its own; when a file has got very many
-        small ones they are merged.
+        Writing beyond the end leaves a hole, which reads as zeros. A nonzero `version` is a precondition: raise
+        `Conflict` if the file has a different version. Each call writes new chunks; a file that accumulates many small
+        extents is compacted automatically.
         """
         path = paths.normalise(path)
         status = self.stat(path)
@@ -560,36 +568,42 @@ class DfsClient(LockCalls):
         return self._merged(path, self._upload.store(opened(data), commit, status.replication, progress))
 
     def _merged(self, path: str, status: FileStatus) -> FileStatus:
-        """Merge the extents of a file that was changed if it has very many small ones; return its status."""
+        """Compact a file that a write left fragmented, and return its status."""
         if is_fragmented(status):
-            # The change has happened, and whoever heard of a failure would repeat it. The next one merges. Nor is a
-            # later version told, with what others did since: the caller would take it for what he has seen.
+            # The write has succeeded, so a compaction error must not make the caller retry it. On a conflict, return
+            # the status of this write: a later version would include changes that the caller has not seen.
             with contextlib.suppress(DfsError):
                 chunk_size = self.cluster_status().chunk_size
                 return merge_extents(self._download, self._upload, path, chunk_size, status.version)
         return status
 
     def compact(self, path: AnyPath) -> FileStatus:
-        """Merge runs of small extents of a file into whole chunks; its content stays. Raise `Conflict` when it changes
-        meanwhile: what was merged until then stays merged."""
+        """Merge adjacent small extents of a file into larger chunks without changing its content.
+
+        Raise `Conflict` if the file is modified concurrently; extents merged until then stay merged.
+        """
         path = paths.normalise(path)
         return merge_extents(self._download, self._upload, path, self.cluster_status().chunk_size)
 
     def truncate(self, path: AnyPath, size: int) -> FileStatus:
-        """Cut a file to its first `size` bytes, or make it longer, atomically; what is new is read as zeros."""
+        """Truncate or extend a file to `size` bytes atomically. The added part reads as zeros."""
         path = paths.normalise(path)
         return self._change(lambda call: m.Truncate(call, path, size), m.StatReply).status
 
     def punch_hole(self, path: AnyPath, offset: int, length: int, *, version: int = 0) -> FileStatus:
-        """Give back the space of a range of a file, which is read as zeros from then on; what reaches over its end
-        makes it longer. With `version` as in `write_at`."""
-        self._require_attributes()  # holes came with them
+        """Deallocate a range of a file, which then reads as zeros. A range beyond the end extends the file.
+
+        `version` is a precondition, as in `write_at`.
+        """
+        self._require_attributes()  # holes need the same feature level as attributes
         path, hole = paths.normalise(path), (NewExtent(HOLE_NUMBER, 0, length),)
         return self._change(lambda call: m.WriteRange(call, path, offset, (), hole, version), m.StatReply).status
 
     def concat(self, target: AnyPath, sources: Sequence[AnyPath], *, keep_sources: bool = False) -> FileStatus:
-        """Add the content of `sources` at the end of the file `target`, atomically, moving no byte; the sources vanish
-        unless `keep_sources`."""
+        """Append the files `sources` to the file `target` atomically, without transferring data.
+
+        The sources are removed unless `keep_sources` is set.
+        """
         target, named = paths.normalise(target), tuple(paths.normalise(source) for source in sources)
         return self._change(lambda call: m.Concat(call, target, named, keep_sources), m.StatReply).status
 
@@ -597,12 +611,12 @@ class DfsClient(LockCalls):
 
     @property
     def snapshots(self) -> Snapshots:
-        """Snapshots of directories; their content is read below `DIRECTORY/.snapshot/NAME`."""
+        """The snapshot operations. A snapshot's content is readable under `DIRECTORY/.snapshot/NAME`."""
         return Snapshots(self._masters, self._calls, self._timeout_s, self.list)
 
     @property
     def quotas(self) -> Quotas:
-        """Limits of directories."""
+        """The directory quota operations."""
         return Quotas(self._masters, self._calls, self._timeout_s)
 
     # --- many small files ----------------------------------------------------------------------------------
@@ -617,13 +631,15 @@ class DfsClient(LockCalls):
         replication: int | None = None,
         keeps_time: bool = False,
     ) -> None:
-        """Store many small files, packed into shared chunks and committed by the hundred: local ones, or bytes. They
-        may be given as a mapping from each path to what `put` takes.
+        """Store many small files, packed into shared chunks and committed in batches.
 
-        Each is stored as by `put`, or fails by itself; `events` tells of each, also of those too large to be packed,
-        which are left to the caller. Without `events` these are stored, too, and the first error is raised when all
-        others are there; one of the cluster at once, since each file would meet it. `keeps_time`: with their local
-        modification times.
+        `items` is an iterable of `PackItem`, or a mapping from cluster paths to bytes or local file names. Each file is
+        stored atomically and fails independently. `keeps_time` preserves the modification time and mode of local files,
+        and their owner if the process runs as root.
+
+        With `events`, the callbacks report each file, and files over 1 MiB are left to the caller. Without `events`,
+        those files are stored too, and the first error is raised after all other files are stored. An error that
+        affects the whole cluster, such as a timeout, is raised immediately.
         """
         _check_replication(replication or 0)
         if isinstance(items, Mapping):
@@ -661,8 +677,7 @@ class DfsClient(LockCalls):
             raise errors[0]
 
     def locate_many(self, path: AnyPath) -> Iterator[m.LocateManyReply]:
-        """Yield what is below a directory with the places of all content, page by page, directories before their
-        content."""
+        """Yield pages of the entries below a directory with their chunk locations, each directory before its files."""
         path, after = paths.normalise(path), ""
         while True:
             message = m.LocateMany(path, after, stale_ms=self._stale_ms, takes_inline=True)
@@ -687,11 +702,12 @@ class DfsClient(LockCalls):
     def get_many(
         self, pages: Iterable[Any], events: UnpackEvents | None = None, *, overwrite: bool = True
     ) -> dict[str, bytes] | None:
-        """Return the contents of many files by their paths; raise the first error that there is.
+        """Return a dict of file contents for the paths in `pages`; raise the first error.
 
-        With `events`: fetch small files of pages that `locate_many` gave, read from their chunks in long runs. Each
-        appears complete or not at all; `events` tells of each, also of those that are left to an ordinary get.
-        Take only files for which `is_packable` holds.
+        With `events`, download to local files instead. `pages` then holds pairs of a `locate_many` page and the
+        `UnpackItem` list to download from it; every item must satisfy `dfs.client.unpacking.is_packable`. Each local
+        file appears atomically. The callbacks report each file, including those that the caller must download with
+        `get`.
         """
         if events is not None:
             Unpacker(self._reader, events, overwrite=overwrite).run(pages)
@@ -704,7 +720,7 @@ class DfsClient(LockCalls):
         return found
 
     def read_many(self, files: Iterable[AnyPath]) -> Iterator[tuple[str, bytes | DfsError]]:
-        """Yield each path, in order, with the file's content or with the error that there was; read ahead."""
+        """Yield (path, content or error) for each path, in order. Files are read ahead in batches."""
         reader = ManyReader(self._reader, self._locate_files, lambda path: self.read_file(path)[1])
         return reader.run(paths.normalise(path) for path in files)
 
@@ -715,9 +731,11 @@ class DfsClient(LockCalls):
         *,
         overwrite: bool = True,
     ) -> None:
-        """Fetch many files into local ones: a mapping from each path to the name that it gets. Each appears complete or
-        not at all, and `fetched` hears of it, from any thread; a directory becomes an empty one. Raise the first error
-        when all others are there."""
+        """Download many files; `targets` maps each cluster path to a local path.
+
+        Each local file appears atomically and is then reported to `fetched`, possibly from another thread. For a
+        directory, an empty local directory is created. The first error is raised after all other files are downloaded.
+        """
         local = {paths.normalise(path): Path(target) for path, target in targets.items()}
         fetcher = ManyFetcher(self._reader, self._locate_files, partial(self.get, overwrite=overwrite), local, fetched)
         fetcher.run(overwrite=overwrite)
@@ -726,20 +744,22 @@ class DfsClient(LockCalls):
         return self._look(m.LocateFiles(tuple(some), self._stale_ms), m.LocateManyReply)
 
     def repack(self, path: AnyPath) -> RepackReport:
-        """Store the small files of half-empty shared chunks below a directory anew, so that deleted ones give their
-        space back; nobody sees a change of content. What others change meanwhile is left alone."""
+        """Reclaim the space of deleted small files by rewriting the shared chunks in a tree that are under half full.
+
+        File contents do not change. Files that are modified concurrently are skipped.
+        """
         path = paths.normalise(path)
         return Repacking(self._reader, self._upload).run(path, lambda: self.locate_many(path))
 
     # --- trash --------------------------------------------------------------------------------------------
 
     def undelete(self, path: AnyPath, *, trash_id: int = 0) -> FileStatus:
-        """Put back what was deleted from `path` (`trash_id` 0: the newest); raise `NotFound` or `AlreadyExists`."""
+        """Restore the entry deleted from `path`, by default the newest; raise `NotFound` or `AlreadyExists`."""
         path = paths.normalise(path)
         return self._change(lambda call: m.Undelete(call, path, trash_id), m.StatReply).status
 
     def list_trash(self) -> Iterator[TrashEntry]:
-        """Yield the trash, oldest entries first."""
+        """Yield the trash entries, oldest first."""
         after = 0
         while True:
             reply = self._ask(m.ListTrash(after), m.ListTrashReply)
@@ -749,7 +769,7 @@ class DfsClient(LockCalls):
             after = reply.entries[-1].trash_id
 
     def empty_trash(self, trash_id: int = 0) -> m.EmptyTrashReply:
-        """Release one trash entry, or all of them (0); return how many and how much."""
+        """Permanently delete one trash entry, or all if `trash_id` is 0; return their count and total size."""
         count = size = 0
         while True:
             reply = self._change(lambda call: m.EmptyTrash(call, trash_id), m.EmptyTrashReply)
@@ -764,7 +784,7 @@ class DfsClient(LockCalls):
         return self._ask(m.GetClusterStatus(), m.GetClusterStatusReply)
 
     def master_statuses(self) -> builtins.list[MasterStatus | tuple[str, DfsError]]:
-        """Return what each known master says of itself, or (address, error) for one that does not answer."""
+        """Return the status of each known master, or (address, error) for one that is unreachable."""
         found: builtins.list[MasterStatus | tuple[str, DfsError]] = []
         for answer in self.admin.masters():
             if answer.status is not None:
@@ -775,27 +795,27 @@ class DfsClient(LockCalls):
 
     @property
     def admin(self) -> ClusterAdmin:
-        """What administrators do with the masters."""
+        """The administrative operations on masters."""
         return ClusterAdmin(self._masters, self._calls, self._timeout_s)
 
     @property
     def servers(self) -> ServerAdmin:
-        """What administrators do with the chunk servers."""
+        """The administrative operations on chunk servers."""
         return ServerAdmin(self._masters, self._calls, self._timeout_s)
 
     @property
     def inspection(self) -> Inspection:
-        """What administrators look at to know how well files are kept."""
+        """The health checks of files, replicas and nodes."""
         return Inspection(self._masters, self._calls, self._timeout_s, self._pool)
 
-    # --- inside -----------------------------------------------------------------------------------------------
+    # --- internal ---------------------------------------------------------------------------------------------
 
     def _look(self, message: m.Message, reply: type[T]) -> T:
-        """Ask what may be as old as this client allows."""
+        """Send a read request to the leader, or to any master if this client allows stale reads."""
         ask = self._masters.call_any if self._stale_ms else self._masters.call
         return ask(message, reply, Deadline.after(self._timeout_s))
 
 
 def _check_replication(replication: int, *, least: int = 0) -> None:
     if not least <= replication <= m.REPLICATION_MAX:
-        raise InvalidArgument(f"a replication of {replication} is not possible; allowed are 1 to {m.REPLICATION_MAX}")
+        raise InvalidArgument(f"replication must be 1 to {m.REPLICATION_MAX}, got {replication}")

@@ -1,4 +1,4 @@
-"""Judge how well chunks are kept: what is missing, corrupt, under-replicated or misplaced, and the sum. Pure."""
+"""Classify chunks as missing, corrupt, under-replicated or misplaced, and total the results. No I/O."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from dfs.net.parts import ServerInfo, SurveyedChunk, SurveyedFile
 
 
 class Problem(enum.Enum):
-    """What can be wrong with a chunk, the worst first."""
+    """The problems a chunk can have, most severe first."""
 
-    MISSING = "missing"  # no good live replica: these bytes cannot be read now
-    CORRUPT = "corrupt"  # a replica was found damaged; another one is good
+    MISSING = "missing"  # no good live replica: the data is currently unreadable
+    CORRUPT = "corrupt"  # at least one replica failed verification
     UNDER_REPLICATED = "under-replicated"  # fewer good live replicas than its goal
-    MISPLACED = "misplaced"  # as many as wanted, but all in one rack, though several racks exist
+    MISPLACED = "misplaced"  # enough replicas, but all in one rack although the cluster has several
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One registered replica. `state`: live, dead, corrupt, absent or unasked."""
+    """A registered replica. `state` is live, dead, corrupt, absent or unasked (verification was not possible)."""
 
     server: ServerInfo
     state: str
 
     @property
     def is_good(self) -> bool:
-        """Whether a reader may count on it, as far as is known."""
+        """Whether the replica is presumed readable."""
         return self.state in ("live", "unasked")
 
 
 @dataclass(frozen=True, slots=True)
 class ChunkVerdict:
-    """How well one chunk is kept."""
+    """The health of one chunk."""
 
     chunk: SurveyedChunk
     replicas: tuple[Replica, ...]
@@ -44,16 +44,16 @@ class ChunkVerdict:
 
     @property
     def good_count(self) -> int:
-        """How many replicas can be read. An inline chunk is on all masters: it has as many as it shall have."""
+        """The number of readable replicas. An inline chunk is stored on all masters and always meets its goal."""
         return self.chunk.goal if self.chunk.is_inline else sum(replica.is_good for replica in self.replicas)
 
     @property
     def is_healthy(self) -> bool:
-        """Whether nothing but its place is wrong: a misplaced chunk has all its replicas."""
+        """Whether the chunk has no problem other than its rack placement."""
         return not set(self.problems) - {Problem.MISPLACED}
 
     def words(self) -> str:
-        """Return the verdict in a sentence's end: `under-replicated: 2 of 3 replicas (c1, c4; c2 is dead)`."""
+        """Return a summary such as `under-replicated: 2 of 3 replicas (c1, c4; c2 is dead)`."""
         if not self.problems:
             return "OK"
         good = [replica.server.name for replica in self.replicas if replica.is_good]
@@ -76,7 +76,7 @@ def judge_chunk(
     findings: Mapping[tuple[ChunkHandle, ServerId], Finding],
     racks: frozenset[str],
 ) -> ChunkVerdict:
-    """Return the verdict on a chunk. `racks`: those of the live servers of the cluster, to know what was possible."""
+    """Classify a chunk. `racks` are the racks with live servers, which determine the best possible placement."""
     holders = sorted((servers[index] for index in chunk.replicas), key=lambda server: server.name)
     replicas = tuple(Replica(server, _state(chunk.handle, server, findings)) for server in holders)
     if chunk.is_inline:
@@ -103,7 +103,7 @@ def _state(handle: ChunkHandle, server: ServerInfo, findings: Mapping[tuple[Chun
 
 @dataclass(slots=True)
 class Totals:
-    """The sum of a survey. A chunk that several files share counts once for each page that met it."""
+    """The totals of a survey. A shared chunk is counted once for each page that contains it."""
 
     file_count: int = 0
     directory_count: int = 0
@@ -111,20 +111,20 @@ class Totals:
     chunk_count: int = 0
     replica_count: int = 0  # good and live
     verified_count: int = 0
-    unasked_count: int = 0  # replicas whose server could not be asked to verify them
+    unasked_count: int = 0  # replicas that could not be verified
     corrupt_replicas: int = 0
     bad_files: int = 0  # files with a chunk that is not healthy
     problems: dict[Problem, int] = field(default_factory=lambda: dict.fromkeys(Problem, 0))  # chunks
-    _last_bad: str | None = None  # the parts of a long file follow each other
+    _last_bad: str | None = None  # a file with many extents spans consecutive pages; count it once
 
     @property
     def is_healthy(self) -> bool:
-        """Whether every chunk has as many good live replicas as it should, and none was found corrupt."""
+        """Whether every chunk meets its replication goal and no corrupt replica was found."""
         return not any(count for problem, count in self.problems.items() if problem is not Problem.MISPLACED)
 
     @property
     def is_readable(self) -> bool:
-        """Whether every byte can be read now, as far as is known."""
+        """Whether every chunk has a replica that is presumed readable."""
         return not self.problems[Problem.MISSING]
 
     def add_page(
@@ -133,7 +133,7 @@ class Totals:
         verdicts: Sequence[ChunkVerdict],
         findings: Mapping[tuple[ChunkHandle, ServerId], Finding],
     ) -> None:
-        """Count a page; `verdicts` are those of its chunks."""
+        """Add a page to the totals; `verdicts` has one entry for each of its chunks."""
         self.directory_count += page.directory_count
         self.chunk_count += len(verdicts)
         for verdict in verdicts:

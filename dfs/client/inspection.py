@@ -1,4 +1,4 @@
-"""Look into a cluster's health: surveys page by page, replicas verified where they lie, nodes asked for themselves."""
+"""Cluster health checks: list files with their replicas, verify replicas on their servers, and ping nodes."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from dfs.net import messages as m
 from dfs.net.blocking import expect
 from dfs.net.parts import ServerInfo, SurveyedChunk
 
-VERIFY_TIMEOUT_S = 120.0  # for one replica: the largest chunk from a slow disk that others use, too
-VERIFY_SERVERS_MAX = 32  # chunk servers that verify for us at the same time, one replica each
-NODES_MAX = 64  # nodes asked for themselves at the same time
-SETTLE_S = 2.5  # heartbeats after which the masters know of a replica that went in good order
+VERIFY_TIMEOUT_S = 120.0  # for one replica; allows for the largest chunk on a slow, busy disk
+VERIFY_SERVERS_MAX = 32  # chunk servers that verify concurrently, one replica each
+NODES_MAX = 64  # nodes pinged concurrently
+SETTLE_S = 2.5  # time for heartbeats to report a deliberately deleted replica to the masters
 
 _OF_ONE_REPLICA = (ChunkCorrupt, DiskFailed, Overloaded)  # errors that say nothing about the server's other replicas
 
 
 class Finding(enum.Enum):
-    """What a chunk server found when it verified a replica."""
+    """The result of verifying one replica."""
 
     GOOD = "good"
-    CORRUPT = "corrupt"  # it is in its quarantine now
-    ABSENT = "absent"  # it does not have what the masters think it has
-    UNASKED = "unasked"  # it could not be asked
+    CORRUPT = "corrupt"  # the server has quarantined the replica
+    ABSENT = "absent"  # the masters list the replica, but the server does not have it
+    UNASKED = "unasked"  # the verification request failed
 
 
 Findings = dict[tuple[ChunkHandle, ServerId], Finding]
@@ -40,7 +40,10 @@ Findings = dict[tuple[ChunkHandle, ServerId], Finding]
 
 @dataclass(frozen=True, slots=True)
 class NodeAnswer:
-    """What the node at `address` said. `clock_offset_s`: its time of day minus ours, known to ±`clock_error_s`."""
+    """The reply of the node at `address` to a ping, or the `error` if the ping failed.
+
+    `clock_offset_s` is the node's wall clock minus the client's, accurate to ±`clock_error_s`.
+    """
 
     address: str
     node: str = ""
@@ -52,24 +55,25 @@ class NodeAnswer:
 
 
 class Inspection(Caller):
-    """What administrators look at. Get one from `DfsClient.inspection`. Thread-safe."""
+    """Health checks for administrators, available as `DfsClient.inspection`. Thread-safe."""
 
     def __init__(self, masters: Masters, calls: Calls, timeout_s: float, pool: ChannelPool) -> None:
         super().__init__(masters, calls, timeout_s)
         self._pool = pool
 
     def report(self) -> m.GetReportReply:
-        """Return what the leader knows of the servers' work, and the cluster's times."""
+        """Return the leader's report on chunk server activity, with the cluster's timing settings."""
         return self._ask(m.GetReport(), m.GetReportReply)
 
     def survey(
         self, path: str, *, with_tokens: bool = False, with_tails: bool = False, page_size: int = m.SURVEY_STEPS_MAX
     ) -> Iterator[m.SurveyFilesReply]:
-        """Yield all files at and below `path` with their chunks, in pages, each of one instant.
+        """Yield the files at and below `path` with their chunks, in pages. Each page is internally consistent.
 
-        `with_tails`: the open tail of a file that records are appended to comes as its last extent.
+        `with_tokens` includes the access tokens that `verify` needs. `with_tails` lists a file's open record-append
+        tail as its last extent.
 
-        Raise `NotFound` when there is nothing at `path`; when it goes away later, that is where the survey ends.
+        Raise `NotFound` if `path` does not exist. If it is deleted during the survey, the survey ends.
         """
         path, after, told = paths.normalise(path), "", 0
 
@@ -89,14 +93,14 @@ class Inspection(Caller):
                 return
 
     def verify(self, path: str, page: m.SurveyFilesReply) -> Findings:
-        """Let the chunk servers verify every live replica of a page of a survey of `path` made `with_tokens`.
+        """Make the chunk servers verify every live replica in a page from `survey(path, with_tokens=True)`.
 
-        All servers work at the same time, each on one replica at a time. A replica that is not there and that the
-        masters do not list any more a moment later went in good order: it is left out.
+        Servers work concurrently, each on one replica at a time. An absent replica that the masters stop listing
+        shortly afterwards was deleted deliberately and is omitted from the result.
         """
         work: dict[int, list[SurveyedChunk]] = {}
         for chunk in page.chunks:
-            for index in () if chunk.is_open else chunk.replicas:  # an open one is verified when it is sealed
+            for index in () if chunk.is_open else chunk.replicas:  # an open tail is verified when it is sealed
                 if page.servers[index].is_alive:
                     work.setdefault(index, []).append(chunk)
         found: Findings = {}
@@ -116,7 +120,8 @@ class Inspection(Caller):
 
     def _verify_on(self, server: ServerInfo, chunks: Sequence[SurveyedChunk]) -> Findings:
         found: Findings = {}
-        if self._ping(server.address, self._timeout_s).error is not None:  # silent, not busy
+        # Detect an unresponsive server before the long wait.
+        if self._ping(server.address, self._timeout_s).error is not None:
             return {(chunk.handle, server.server_id): Finding.UNASKED for chunk in chunks}
         for number, chunk in enumerate(chunks):
             key = (chunk.handle, server.server_id)
@@ -130,7 +135,7 @@ class Inspection(Caller):
                 found[key] = Finding.ABSENT
             except DfsError as error:
                 found[key] = Finding.UNASKED
-                if not isinstance(error, _OF_ONE_REPLICA):  # it does not answer: the others would wait as long
+                if not isinstance(error, _OF_ONE_REPLICA):  # the server is failing; skip its remaining replicas
                     rest = chunks[number + 1 :]
                     found.update({(other.handle, server.server_id): Finding.UNASKED for other in rest})
                     break
@@ -139,7 +144,7 @@ class Inspection(Caller):
     def _listed_still(
         self, path: str, page: m.SurveyFilesReply, handles: set[ChunkHandle]
     ) -> set[tuple[ChunkHandle, ServerId]]:
-        """Return the replicas of these chunks that the masters still list after a moment."""
+        """Wait `SETTLE_S`, then return the replicas of these chunks that the masters still list."""
         time.sleep(SETTLE_S)
         by_index = {index: chunk.handle for index, chunk in enumerate(page.chunks) if chunk.handle in handles}
         listed: set[tuple[ChunkHandle, ServerId]] = set()
@@ -155,11 +160,11 @@ class Inspection(Caller):
                         for index in chunk.replicas
                     }
             except (NotFound, NotADirectory):
-                continue  # the file went meanwhile, and its chunks with it
+                continue  # the file was deleted, and its chunks with it
         return listed
 
     def ping(self, addresses: Iterable[str], timeout_s: float) -> list[NodeAnswer]:
-        """Ask the nodes at `addresses` for themselves, all at once, each within `timeout_s`."""
+        """Ping the nodes at `addresses` concurrently, each with a timeout of `timeout_s`."""
         wanted = list(addresses)
         if not wanted:
             return []
@@ -172,7 +177,7 @@ class Inspection(Caller):
             with self._pool.channel(address, deadline) as channel:
                 begun_ms, begun_s = SYSTEM_CLOCK.wall_ms(), time.monotonic()
                 pong = expect(exchange(channel, m.Ping(), deadline), m.Pong)
-                half_s = (time.monotonic() - begun_s) / 2  # the answer was made somewhere on the way
+                half_s = (time.monotonic() - begun_s) / 2  # the node read its clock at some point in the round trip
         except DfsError as error:
             return NodeAnswer(address, error=error)
         offset_s = (pong.now_ms - begun_ms) / 1000 - half_s if pong.now_ms else None

@@ -1,4 +1,4 @@
-"""Symbolic links of the cluster, as front ends look at them."""
+"""Symbolic link checks shared by the front ends."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from dfs.errors import LinkLoop, NotADirectory, NotFound
 
 
 def leads_to(client: DfsClient, path: str, target: str) -> bool:
-    """Whether who follows `path` comes to the very file that has the name `target`, also by way of links."""
+    """Return whether `path`, after following symbolic links, is the same inode as the entry `target`."""
     with contextlib.suppress(NotFound, NotADirectory, LinkLoop):
         return client.stat(path).inode == client.lstat(target).inode
     return False
 
 
 def is_link_to(client: DfsClient, path: str, target: str) -> bool:
-    """Whether `path` is a symbolic link that leads to the very file `target`: moved there it would be all that is left.
+    """Return whether `path` is a symbolic link to `target`, so that renaming it to `target` would destroy the file.
 
-    `DfsClient.rename` does that, as rename(2); `mv` refuses.
+    `DfsClient.rename` allows such a rename, like rename(2); `mv` refuses it.
     """
     with contextlib.suppress(NotFound, NotADirectory, LinkLoop):
         return bool(client.lstat(path).link) and leads_to(client, path, target)

@@ -1,7 +1,7 @@
-"""Files of the caller's machine: what is stored from them, and what is fetched into them.
+"""Local files as upload sources and download targets.
 
-A source must not change unnoticed while it is read; a target appears whole or not at all. Errors of the local file
-system leave this module as `LocalFileError` and its kin.
+A source that changes while it is read is detected. A target appears atomically. Errors of the local file system are
+converted to `LocalFileError` or a more specific `DfsError`.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from dfs.system.file_handle import write_at
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-TEMPORARY_NAME_MAX = 50  # characters of the target's name in its temporary's: the whole must stay below 255 bytes
-_NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})  # no hard links can be made
-_REPLACE_TRIES_MAX: Final = 100  # of several programs that replace one file at the same moment each goes on at once
+TEMPORARY_NAME_MAX = 50  # characters of the target's name used in a temporary name, which must fit in 255 bytes
+_NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})  # link(2) is not available
+_REPLACE_TRIES_MAX: Final = 100  # retries when several processes replace the same file concurrently
 _SYMLINKS_MAX: Final = 40  # as in the kernel's path resolution
 _DESCRIPTOR_DIRECTORY: Final = re.compile(r"/dev/fd|/proc/(\d+)(?:/task/\d+)?/fd")  # macOS, Linux
-PUBLIC_MODE: Final = 0o666  # less what the user's umask takes away
+PUBLIC_MODE: Final = 0o666  # before the umask is applied
 PIECE_SIZE = 1024 * 1024  # bytes read, sent and written at a time (a multiple of the block size)
-FIRST_READ_SIZE = 64 * 1024  # bytes of room for what a stream brings; twice as many as there are each further time
+FIRST_READ_SIZE = 64 * 1024  # initial buffer size for a stream, in bytes; doubles as data arrives
 
 
 _KINDS: Final[dict[int, type[NotFound | AlreadyExists | IsADirectory | NotADirectory | LocalFileError]]] = {
@@ -45,12 +45,12 @@ _KINDS: Final[dict[int, type[NotFound | AlreadyExists | IsADirectory | NotADirec
 
 
 def local_error(error: OSError, doing: str, name: object) -> DfsError:
-    """Return our error for a failed operation on a local file; one that is ours already says more."""
+    """Convert the error of a local file operation to a `DfsError`; return a `DfsError` unchanged."""
     if isinstance(error, DfsError):
         return error
     text = f"cannot {doing} the local file {str(name)!r}: {error.strerror or error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        text += "; free some space there, or choose another place"
+        text += "; free some space there, or choose another location"
     found = _KINDS.get(error.errno or 0, LocalFileError)(text)
     found.about(str(name))
     found.errno, found.strerror = error.errno, error.strerror
@@ -58,14 +58,14 @@ def local_error(error: OSError, doing: str, name: object) -> DfsError:
 
 
 def _opened(file: SharedFd | None, name: object) -> SharedFd:
-    """Return a file to use it, for as long as the caller refers to it."""
+    """Return `file`, which stays open while the caller holds the reference; raise if it was closed."""
     if file is None:
-        raise LocalFileError(f"the local file {str(name)!r} is not used any more: its transfer is over")
+        raise LocalFileError(f"the local file {str(name)!r} is closed because its transfer has ended")
     return file
 
 
 class FileRange(io.RawIOBase):
-    """Some bytes of a regular local file, as a source of their own: a stream, and read in ranges by those who can."""
+    """A byte range of a regular local file. It is a stream, but uploads read it in parallel like a file."""
 
     def __init__(self, path: Path, offset: int, length: int) -> None:
         super().__init__()
@@ -78,7 +78,7 @@ class FileRange(io.RawIOBase):
         return True
 
     def readinto(self, buffer: WriteableBuffer) -> int:
-        """Read on; the file is opened by the first read."""
+        """Read the next bytes; the first read opens the file."""
         if self._file is None:
             self._file = io.FileIO(self.path)
             self._file.seek(self.offset)
@@ -92,10 +92,10 @@ class FileRange(io.RawIOBase):
 
 
 class SourceFile:
-    """A regular local file that is read in ranges by several threads. It must not change until `check_unchanged`."""
+    """A regular local file that several threads read by range. `check_unchanged` detects concurrent changes."""
 
     def __init__(self, path: Path, start: int = 0, length: int | None = None) -> None:
-        """Open it, or a part of it; raise when it cannot be read, and `IsADirectory` for a directory."""
+        """Open the file, or `length` bytes of it from `start`; raise a `DfsError` if it cannot be opened."""
         self.path = path
         self._start = start
         try:
@@ -106,7 +106,7 @@ class SourceFile:
         self.size = self._before.st_size if length is None else length
 
     def pieces(self, offset: int, length: int) -> Iterator[memoryview]:
-        """Yield the bytes of a range in pieces, each valid until the next; raise `Conflict` when some are gone."""
+        """Yield a range in pieces, each valid until the next; raise `Conflict` if the file was truncated."""
         buffer = memoryview(bytearray(min(PIECE_SIZE, length)))
         end = offset + length
         while offset < end:
@@ -116,7 +116,7 @@ class SourceFile:
             offset += len(piece)
 
     def read_into(self, view: memoryview, offset: int) -> None:
-        """Fill `view` with the bytes from `offset` on; raise `Conflict` when some are gone."""
+        """Fill `view` with the bytes at `offset`; raise `Conflict` if the file was truncated."""
         file, got = _opened(self._file, self.path), 0
         while got < len(view):
             try:
@@ -128,23 +128,25 @@ class SourceFile:
             got += count
 
     def check_unchanged(self) -> None:
-        """Raise `Conflict` when the file is not as it was when it was opened."""
+        """Raise `Conflict` if the size or modification time has changed since the file was opened."""
         now = os.fstat(_opened(self._file, self.path).fd)
         if (now.st_size, now.st_mtime_ns) != (self._before.st_size, self._before.st_mtime_ns):
             raise self._changed()
 
     def close(self) -> None:
-        """Let go of it; a thread that still reads, because the wait for it was interrupted, reads to its end."""
+        """Drop the reference to the descriptor. A thread that is still reading keeps it open until it finishes."""
         self._file = None
 
     def _changed(self) -> Conflict:
-        return Conflict(f"{str(self.path)!r} changed while it was read; nothing was stored: try again when it rests")
+        return Conflict(f"{str(self.path)!r} changed while it was read; nothing was stored: retry when it is idle")
 
 
 @contextlib.contextmanager
 def open_source(source: Path | BinaryIO) -> Iterator[SourceFile | BinaryIO]:
-    """Open a source: a regular file or a part of one for reading in ranges, anything else (pipe, device, stream, a file
-    that claims to be empty) for reading once."""
+    """Open an upload source: a regular file or `FileRange` as a `SourceFile`, anything else as a stream.
+
+    Pipes, devices and files that report size 0 are read once, sequentially.
+    """
     if isinstance(source, FileRange):
         part = SourceFile(source.path, source.offset, source.length)
         try:
@@ -161,10 +163,10 @@ def open_source(source: Path | BinaryIO) -> Iterator[SourceFile | BinaryIO]:
         raise local_error(error, "read", source) from None
     mode = status.st_mode
     if stat.S_ISDIR(mode):
-        raise IsADirectory(f"the local {str(source)!r} is a directory; its files are stored one by one").about(
+        raise IsADirectory(f"the local path {str(source)!r} is a directory; store its files individually").about(
             str(source)
         )
-    if not stat.S_ISREG(mode) or not status.st_size:  # files of /proc say that they are empty, and are not
+    if not stat.S_ISREG(mode) or not status.st_size:  # files in /proc report size 0 but have content
         try:
             stream = source.open("rb", buffering=0)
         except OSError as error:
@@ -180,9 +182,9 @@ def open_source(source: Path | BinaryIO) -> Iterator[SourceFile | BinaryIO]:
 
 
 class StreamChunk:
-    """The next bytes of a stream, kept so that they can be sent again, in pieces of `PIECE_SIZE` but for the last.
+    """One chunk of a stream, buffered in pieces of `PIECE_SIZE` so that it can be resent.
 
-    Its memory grows with what came: a short stream never costs a whole chunk.
+    The buffer grows as data arrives, so a short stream does not allocate a whole chunk.
     """
 
     def __init__(self) -> None:
@@ -191,7 +193,7 @@ class StreamChunk:
         self.length = 0
 
     def fill(self, stream: BinaryIO, size: int) -> bool:
-        """Read on until there are `size` bytes, or the stream ends; return whether there are any."""
+        """Read until `size` bytes are buffered or the stream ends; return whether the buffer has any data."""
         while self.length < size and not self._has_ended:
             if not self._pieces or len(self._pieces[-1]) == PIECE_SIZE:
                 self._pieces.append(bytearray())
@@ -207,12 +209,12 @@ class StreamChunk:
         return self.length > 0
 
     def pieces(self) -> Iterator[memoryview]:
-        """Yield the kept bytes in pieces; may be called again."""
+        """Yield the buffered pieces; may be called repeatedly."""
         return (memoryview(piece) for piece in self._pieces if piece)
 
 
 def copy_all(source: Path | BinaryIO, write: Callable[[memoryview], object]) -> None:
-    """Give all bytes of a source to `write`; raise `Conflict` when it changed while it was read."""
+    """Pass all bytes of a source to `write`; raise `Conflict` if the source changed while it was read."""
     with open_source(source) as opened:
         if isinstance(opened, SourceFile):
             for piece in opened.pieces(0, opened.size):
@@ -225,7 +227,7 @@ def copy_all(source: Path | BinaryIO, write: Callable[[memoryview], object]) -> 
 
 
 def _read_fully(stream: BinaryIO, view: memoryview) -> int:
-    """Fill `view` from a stream that may give less at a time; return the bytes got, less only at its end."""
+    """Fill `view` despite short reads; return the byte count, which is smaller only at the end of the stream."""
     got = 0
     read_into = getattr(stream, "readinto", None)
     while got < len(view):
@@ -238,25 +240,26 @@ def _read_fully(stream: BinaryIO, view: memoryview) -> int:
                 view[got : got + count] = data
         except OSError as error:
             name = getattr(stream, "name", "stream")
-            raise local_error(error, "read", "<stdin>" if name == 0 else name) from None  # 0: it was closed
-        if not count:  # None: a non-blocking stream without data is not waited for
+            # The name is 0 if stdin was closed.
+            raise local_error(error, "read", "<stdin>" if name == 0 else name) from None
+        if not count:  # None: a non-blocking stream has no data
             if count is None:
-                raise LocalFileError("the source is a non-blocking stream without data; give a blocking one")
+                raise LocalFileError("the source is a non-blocking stream without data; use a blocking stream")
             break
         got += count
     return got
 
 
 class NewFile:
-    """A local file in the making: it appears whole when it is published. Threads may write parts of it.
+    """A local file that appears atomically when it is published. Threads may write ranges concurrently.
 
-    It has no name until then, so that a killed program leaves nothing. Some file systems (NFS, FUSE) have no unnamed
-    files. There it has a temporary one beside the target's, and is locked for as long as somebody writes it: the next
-    file for that target removes those that nobody holds.
+    The file is created with O_TMPFILE, so a killed process leaves nothing behind. On file systems without O_TMPFILE
+    (NFS, FUSE), it has a temporary name in the target's directory and is locked with flock while it is written. The
+    next `NewFile` for the same target removes unlocked leftovers.
     """
 
     def __init__(self, target: Path, mode: int = PUBLIC_MODE) -> None:
-        """Make it; raise when the folder cannot be written, and `IsADirectory` for a directory."""
+        """Create the file; raise if the directory is not writable, or `IsADirectory` if `target` is a directory."""
         self._target = target
         self._temporary: Path | None = None
         self._file: SharedFd | None = None
@@ -264,7 +267,7 @@ class NewFile:
             raise IsADirectory(f"the local target {str(target)!r} is a directory; give the name of a file in it").about(
                 str(target)
             )
-        with contextlib.suppress(OSError):  # if the folder is to blame, a named one fails with the reason
+        with contextlib.suppress(OSError):  # fall back to a named file, which reports any real error
             self._file = SharedFd(_open_unnamed(target.parent, mode))
         if self._file is None or not Path(_proc_name(self._file.fd)).exists():
             self._make_named(mode)
@@ -281,16 +284,15 @@ class NewFile:
             try:
                 fcntl.flock(self._file.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                continue  # somebody takes it for a leftover, and removes it
+                continue  # another process took it for a leftover and is removing it
             except OSError:
-                return  # no locks here: what is left over stays
-            if temporary.exists():  # nobody took it for a leftover before it was locked
+                return  # without flock, leftovers cannot be identified and are kept
+            if temporary.exists():  # it was not removed as a leftover before the lock was taken
                 _clear_leftovers(self._target)
                 return
 
     def reserve(self, size: int, *, has_holes: bool = False) -> None:
-        """Set the size, of zeros, and reserve the space for it, so that a full disk is known before the bytes come; not
-        where some of them never will."""
+        """Reset the file to `size` zero bytes. Unless it `has_holes`, preallocate it to detect a full disk early."""
         fd = self._held().fd
         try:
             os.ftruncate(fd, 0)
@@ -308,23 +310,23 @@ class NewFile:
 
     @contextlib.contextmanager
     def stream(self) -> Iterator[BinaryIO]:
-        """Yield a stream that writes the file from its start; it is on disk when that ends."""
+        """Yield a stream that writes the file from the start; fsync it when the block ends."""
         with os.fdopen(os.dup(self._held().fd), "wb") as stream:
             yield stream
             stream.flush()
             os.fsync(stream.fileno())
 
     def publish(self, *, overwrite: bool) -> None:
-        """Give the file its name; raise `AlreadyExists` when that is taken and `overwrite` is not asked for.
+        """Link the file to its target name; raise `AlreadyExists` if that exists and `overwrite` is false.
 
-        One that it replaces leaves it its mode and, where that is allowed, its owner.
+        The file inherits the mode and, where permitted, the owner of the file it replaces.
         """
         fd = self._held().fd
         try:
             if overwrite:
                 take_over(fd, self._target)
             self._give_name(fd, overwrite=overwrite)
-        except AlreadyExists:  # an OSError, too
+        except AlreadyExists:  # also an OSError
             raise
         except OSError as error:
             raise local_error(error, "make", self._target) from None
@@ -345,11 +347,11 @@ class NewFile:
             except OSError as error:
                 if error.errno not in _NO_LINKS:
                     raise
-            check_absent(self._target)  # no hard links here: a small window stays open
+            check_absent(self._target)  # without hard links, a short race between check and rename remains
         self._temporary.replace(self._target)
 
     def close(self) -> None:
-        """Let go of it, as `SourceFile` does; what was not published is gone."""
+        """Drop the reference to the descriptor, as `SourceFile.close` does. An unpublished file is deleted."""
         if self._temporary is not None:
             with contextlib.suppress(OSError):
                 self._temporary.unlink()
@@ -360,19 +362,19 @@ class NewFile:
 
 
 def settle(target: Path) -> None:
-    """Return when the bytes of a fetched file are on its disk.
+    """Flush a downloaded file to disk with fsync; call this before setting its modification time.
 
-    Its size is there long before, since its space was reserved. If it had its time, too, a file of zeros that a power
-    cut leaves would look like the right one to every later sync.
+    The file is preallocated. After a power failure it could otherwise have the right size and time but contain zeros,
+    and every later sync would consider it up to date.
     """
-    with contextlib.suppress(PermissionError), target.open("rb") as file:  # its mode may be that of the older one
+    with contextlib.suppress(PermissionError), target.open("rb") as file:  # an inherited mode may forbid reading
         os.fsync(file.fileno())
 
 
 def write_new(target: Path, data: memoryview, *, overwrite: bool) -> None:
-    """Make a small local file appear whole; what has its name already is replaced with `overwrite`."""
+    """Create a small local file atomically; replace an existing file only with `overwrite`."""
     rest = data
-    with contextlib.suppress(OSError):  # no unnamed files here
+    with contextlib.suppress(OSError):  # on any error, such as no O_TMPFILE support, use the slow path below
         folder = os.path.dirname(target) or os.curdir  # noqa: PTH120 - a Path for each small file costs as much as the call
         fd = _open_unnamed(folder, PUBLIC_MODE)
         try:
@@ -395,9 +397,9 @@ def write_new(target: Path, data: memoryview, *, overwrite: bool) -> None:
 
 
 def check_absent(target: Path) -> None:
-    """Raise `AlreadyExists` when something has the name `target`."""
+    """Raise `AlreadyExists` if `target` exists, even as a dangling symbolic link."""
     if os.path.lexists(target):
-        raise AlreadyExists(f"the local file {str(target)!r} exists already; allow overwriting, or choose another name")
+        raise AlreadyExists(f"the local file {str(target)!r} already exists; allow overwriting, or choose another name")
 
 
 def _descriptor_entry(target: Path) -> tuple[int, bool] | None:
@@ -445,16 +447,16 @@ def is_special(target: Path) -> bool:
 
 
 def drop_special_link(target: Path) -> None:
-    """Remove a link to a device or a pipe: in a tree a file takes its place, and nothing is written through it."""
+    """Remove a symbolic link to a special file, so that a tree download replaces it instead of writing through it."""
     if target.is_symlink() and is_special(target):
         target.unlink()
 
 
 @contextlib.contextmanager
 def replacing(target: Path, mode: int = PUBLIC_MODE) -> Iterator[BinaryIO]:
-    """Yield a stream for the content of a local file that the user named: it appears whole when the block ends well.
+    """Yield a stream whose content replaces `target` atomically if the block succeeds.
 
-    A symbolic link is followed. An open stream, a device or a FIFO receives the bytes as they are written.
+    A symbolic link is followed. An open descriptor, a device or a FIFO receives the bytes as they are written.
     """
     try:
         if is_special(target):
@@ -469,18 +471,18 @@ def replacing(target: Path, mode: int = PUBLIC_MODE) -> Iterator[BinaryIO]:
         finally:
             file.close()
     except BrokenPipeError:
-        raise  # the reader of a pipe left: a front end's business, not a failure
+        raise  # the pipe's reader has exited; the front end decides how to handle that
     except OSError as error:
         raise local_error(error, "write", target) from None
 
 
 def _beside(target: Path, mark: str) -> Path:
-    """Return the name of a temporary of this target."""
+    """Return a temporary name in the same directory as `target`."""
     return target.with_name(f".{target.name[:TEMPORARY_NAME_MAX]}.{mark}.part")
 
 
 def _allocate(fd: int, size: int) -> bool:
-    """Allocate an empty file's bytes (before its size is set: twice as fast); False where that is not possible."""
+    """Preallocate an empty file; return False if unsupported. This is twice as fast before the size is set."""
     if not hasattr(os, "posix_fallocate"):
         return False
     try:
@@ -504,15 +506,15 @@ def _proc_name(fd: int) -> str:
 
 
 def _name(fd: int, target: str | Path) -> None:
-    """Give an unnamed file a name that nobody has."""
-    os.link(_proc_name(fd), target, src_dir_fd=fd, follow_symlinks=True)  # not followed without the descriptor
+    """Link an O_TMPFILE file to `target`, which must not exist."""
+    os.link(_proc_name(fd), target, src_dir_fd=fd, follow_symlinks=True)  # following needs src_dir_fd
 
 
 def _replace(fd: int, target: Path) -> None:
-    """Put an unnamed file in the place of another one.
+    """Replace `target` with an O_TMPFILE file atomically.
 
-    That takes a name for a moment. It is the same each time for one target, so that one which a killed program left is
-    used again; of two programs that replace the target at once the later one wins.
+    rename(2) needs a temporary name. The name is derived from the target, so a leftover of a killed process is reused.
+    If two processes replace the target concurrently, the later one wins.
     """
     mark = hashlib.sha256(os.fsencode(target.name)).hexdigest()[:12]
     draft = _beside(target, mark)
@@ -525,11 +527,11 @@ def _replace(fd: int, target: Path) -> None:
         with contextlib.suppress(FileNotFoundError):
             draft.replace(target)
             return
-    raise LocalFileError(f"the local file {str(target)!r} is replaced by others all the time; choose another name")
+    raise LocalFileError(f"other processes keep replacing the local file {str(target)!r}; choose another name")
 
 
 def take_over(fd: int, target: Path) -> None:
-    """Give a file the mode, group and owner of the one that it is to replace, as far as this user may."""
+    """Copy the mode, group and owner of `target` to the file that will replace it, as far as permitted."""
     try:
         old = os.lstat(target)
     except OSError:
@@ -545,7 +547,7 @@ def take_over(fd: int, target: Path) -> None:
         try:
             os.fchown(fd, -1, old.st_gid)
         except OSError:
-            mode &= ~0o070  # those rights were another group's
+            mode &= ~0o070  # do not grant the old group's permissions to a different group
     if os.fstat(fd).st_uid != old.st_uid:
         mode &= ~(stat.S_ISUID | stat.S_ISGID)
     with contextlib.suppress(OSError):  # file systems without modes
@@ -553,7 +555,7 @@ def take_over(fd: int, target: Path) -> None:
 
 
 def _clear_leftovers(target: Path) -> None:
-    """Remove the temporaries of this target that no living program writes."""
+    """Remove the temporary files of `target` that no running process has locked."""
     is_one = re.compile(re.escape(f".{target.name[:TEMPORARY_NAME_MAX]}") + r"\.[0-9a-f]{12}\.part").fullmatch
     for name in os.listdir(target.parent):  # noqa: PTH208 - names are enough
         if not is_one(name):

@@ -1,8 +1,8 @@
-"""Locks on files that hold over all machines: those of one client, and their renewal.
+"""Cluster-wide advisory file locks of one client, and the renewal of their lease.
 
-The masters free the locks of clients that fall silent, so a client with locks says every `RENEW_S` that it lives. Who
-waits for a lock asks again, after pauses that grow to `PAUSE_MAX_S`: asking costs the masters a read, only taking a
-command.
+The masters release the locks of an unresponsive client, so a client with locks renews its lease every `RENEW_S`. A
+waiter polls with exponential backoff up to `PAUSE_MAX_S`. A poll is only a read on the masters; acquiring a lock is a
+Raft log entry.
 """
 
 from __future__ import annotations
@@ -27,43 +27,43 @@ from dfs.net.parts import LOCK_END, FileLock, FileStatus
 from dfs.paths import AnyPath
 
 RENEW_S: Final = 10.0
-RETRY_S: Final = 1.0  # after a sign of life that did not reach the masters
-PAUSE_MIN_S: Final = 0.005  # between two questions for a lock that somebody has
+RETRY_S: Final = 1.0  # delay after a failed lease renewal
+PAUSE_MIN_S: Final = 0.005  # initial polling interval for a contended lock
 PAUSE_MAX_S: Final = 0.2
-END_TIMEOUT_S: Final = 2.0  # for the last word of a client that ends: without it, its locks are free a minute later
+END_TIMEOUT_S: Final = 2.0  # for releasing locks on close; if that fails, they expire after a minute
 
 log = get_logger(__name__)
 
 
 class LockHolder(Caller):
-    """The locks of one client. Thread-safe. The masters hear of it with its first lock."""
+    """The locks of one client. Thread-safe. The first lock registers the holder with the masters."""
 
     def __init__(self, masters: Masters, calls: Calls, timeout_s: float) -> None:
         super().__init__(masters, calls, timeout_s)
-        self.id = bytes(new_session_id())  # another one after its locks were lost
+        self.id = bytes(new_session_id())  # replaced when the lease is lost
         self._lock = threading.Lock()
-        self._held: set[tuple[int, bool, int]] = set()  # inode, kind and owner of what may be locked
-        self._owed: list[FileLock] = []  # to be unlocked
-        self._paying = threading.Lock()  # held while one of them is,
-        self._paid: tuple[int, bool, int] | None = None  # whose this is
-        self._is_known = False  # the masters have answered, and are kept from forgetting it
-        self._is_unsure = False  # what it holds was not asked for yet, see `resume`
-        self.note: Callable[[bytes], None] = lambda _holder: None  # is told each `id` before it is used
+        self._held: set[tuple[int, bool, int]] = set()  # (inode, is_flock, owner) of locks that may be held
+        self._owed: list[FileLock] = []  # deferred unlocks
+        self._paying = threading.Lock()  # held while a deferred unlock is in flight
+        self._paid: tuple[int, bool, int] | None = None  # the owner of that unlock
+        self._is_known = False  # the masters have registered this holder, and its lease is being renewed
+        self._is_unsure = False  # the held locks have not been fetched since `resume`
+        self.note: Callable[[bytes], None] = lambda _holder: None  # called with each `id` before its first use
         self._renewer: threading.Thread | None = None
         self._is_closed = threading.Event()
 
     def may_have(self, inode: int, owner: int, *, is_flock: bool) -> bool:
-        """Return whether an owner may have locks on a file."""
+        """Return whether `owner` may hold locks on the file."""
         return self._is_unsure or (inode, is_flock, owner) in self._held
 
     def resume(self, holder: bytes) -> None:
-        """Go on with the locks of another process that is gone, whose `id` this was: which, the masters tell later."""
+        """Take over the locks of a dead process whose `id` was `holder`. The list of locks is fetched later."""
         with self._lock:
             self.id, self._is_unsure = holder, True
             self._need_renewer()
 
     def _learn(self) -> None:
-        """Ask what was locked before `resume`, if that is not known."""
+        """Fetch the list of held locks from the masters if that has not been done since `resume`."""
         if not self._is_unsure:
             return
         locks = self._ask(m.ListLocks(self.id), m.ListLocksReply).locks
@@ -73,20 +73,20 @@ class LockHolder(Caller):
                 self._is_known, self._is_unsure = bool(locks), False
 
     def _need_renewer(self) -> None:
-        """The lock is held."""
+        """Start the renewal thread unless it is running. The caller holds `_lock`."""
         if self._renewer is None:
             renewer = threading.Thread(target=self._renew, name="dfs-locks", daemon=True)
-            renewer.start()  # the machine may give no more threads
+            renewer.start()  # may fail at the thread limit, so assign afterwards
             self._renewer = renewer
 
     def take(self, lock: FileLock) -> m.LockReply:
-        """Lock a range, unless somebody keeps it from that: return who does."""
+        """Try to lock a range without waiting. On a conflict, the reply's `blocker` is the conflicting lock."""
         self._learn()
         owner = lock.inode, lock.is_flock, lock.owner
         self._settle(owner)
         with self._lock:
             holder, is_new = self.id, not self._is_known
-            self._held.add(owner)  # also while the outcome is not known
+            self._held.add(owner)  # before the request, because its outcome may be unknown
             if is_new:
                 self.note(holder)
             self._need_renewer()
@@ -96,9 +96,9 @@ class LockHolder(Caller):
             self._lose(holder, error)
             return self.take(lock)
         with self._lock:
-            is_lost = holder != self.id  # another thread heard so, maybe before this lock came
+            is_lost = holder != self.id  # another thread saw the lease expire, possibly before this request
             self._is_known |= not is_lost
-            if reply.blocker is not None and lock.is_flock:  # what it had is gone, too
+            if reply.blocker is not None and lock.is_flock:  # a failed flock conversion also drops the old lock
                 self._held.discard(owner)
         if is_lost and reply.blocker is None:
             self._keep(holder, is_last=True)
@@ -106,11 +106,11 @@ class LockHolder(Caller):
         return reply
 
     def blocker(self, lock: FileLock) -> m.LockReply:
-        """Return who keeps a range from being locked."""
+        """Query the lock that conflicts with `lock`, if any, like F_GETLK."""
         return self._ask(m.GetLock(self.id, lock), m.LockReply)
 
     def wait(self, lock: FileLock, wait_s: float) -> m.LockReply:
-        """Lock a range, for which others are waited for so long; return who has it then."""
+        """Lock a range, waiting up to `wait_s`. On timeout, the reply's `blocker` is the conflicting lock."""
         until_s, pause_s = time.monotonic() + wait_s, PAUSE_MIN_S
         reply = self.take(lock)
         while reply.blocker is not None and (left_s := until_s - time.monotonic()) > 0:
@@ -133,7 +133,7 @@ class LockHolder(Caller):
                 self._held.discard((lock.inode, lock.is_flock, lock.owner))
 
     def give_up(self, lock: FileLock) -> None:
-        """Unlock a range now, or when the masters answer again: nobody will ask for that a second time."""
+        """Unlock a range; if that fails, retry in the background, because the caller will not."""
         try:
             self.release(lock)
         except DfsError as error:
@@ -141,13 +141,13 @@ class LockHolder(Caller):
             self.owe(lock)
 
     def owe(self, lock: FileLock) -> None:
-        """Unlock a range when the masters answer again."""
+        """Queue an unlock for the renewal thread to send."""
         with self._lock:
             self._owed.append(lock)
             self._need_renewer()
 
     def _settle(self, owner: tuple[int, bool, int]) -> None:
-        """Unlock what an owner has unlocked before, who locks anew: later, it might take that away from it."""
+        """Send an owner's deferred unlocks before it locks again; sent later, they could release the new lock."""
         while True:
             with self._lock:
                 owed = [lock for lock in self._owed if (lock.inode, lock.is_flock, lock.owner) == owner]
@@ -157,7 +157,7 @@ class LockHolder(Caller):
                 if not is_paid:
                     self._owed.remove(owed[0])
             if is_paid:
-                with self._paying:  # until that is unlocked
+                with self._paying:  # wait for the in-flight unlock
                     continue
             try:
                 self.release(owed[0])
@@ -166,7 +166,7 @@ class LockHolder(Caller):
                 raise
 
     def _pay(self) -> None:
-        """Unlock one of the ranges that could not be unlocked before."""
+        """Send one deferred unlock."""
         with self._paying:
             with self._lock:
                 if not self._owed:
@@ -179,7 +179,7 @@ class LockHolder(Caller):
                 self._paid = None
 
     def close(self) -> None:
-        """Unlock everything, if the masters answer soon."""
+        """Release all locks, waiting at most `END_TIMEOUT_S` for the masters."""
         self._is_closed.set()
         if self._is_known and self._held:
             self._timeout_s = min(self._timeout_s, END_TIMEOUT_S)
@@ -190,7 +190,7 @@ class LockHolder(Caller):
         self._change(lambda call: m.KeepLocks(call, holder, is_last), m.Done)
 
     def _lose(self, holder: bytes, error: DfsError) -> None:
-        """Begin anew: the masters have given the locks of this client up."""
+        """Start over with a new holder ID after the masters expired this client's lease."""
         with self._lock:
             if self.id != holder:
                 return
@@ -201,7 +201,7 @@ class LockHolder(Caller):
             self._owed.clear()
 
     def _renew(self) -> None:
-        """The root of the thread that says now and then that this client lives, while it has locks."""
+        """Renew the lease and send deferred unlocks while this client has locks (thread entry point)."""
         pause_s = 0.0 if self._is_unsure else RENEW_S
         while not self._is_closed.wait(pause_s):
             with self._lock:
@@ -214,7 +214,7 @@ class LockHolder(Caller):
                 self._learn()
                 with self._lock:
                     holder, is_known = self.id, self._is_known
-                if is_known:  # else the first lock is on its way, and would seem lost
+                if is_known:  # otherwise the first lock is in flight, and a renewal would report it as lost
                     self._keep(holder)
                 for _ in range(len(self._owed)):
                     self._pay()
@@ -223,12 +223,12 @@ class LockHolder(Caller):
             except DfsError as error:
                 log.warning("locks_not_renewed", reason=error.message)
                 pause_s = RETRY_S
-            except Exception:  # the root of a thread
+            except Exception:  # keep renewing after an unexpected error
                 log.exception("lock_renewal_crashed")
 
 
 class LockCalls(AttributeCalls):
-    """The part of `DfsClient` that locks files."""
+    """The locking methods of `DfsClient`."""
 
     def __init__(self, masters: Masters, calls: Calls, timeout_s: float) -> None:
         super().__init__(masters, calls, timeout_s)
@@ -237,11 +237,13 @@ class LockCalls(AttributeCalls):
 
     @contextmanager
     def lock(self, path: AnyPath, *, shared: bool = False, timeout_s: float | None = None) -> Iterator[None]:
-        """Lock a file for a `with` block: on all machines only one program at a time gets in. A missing file is made.
+        """Hold a cluster-wide advisory lock on a file during a `with` block. A missing file is created.
 
-        Several can have a `shared` lock together. Wait for at most `timeout_s`, None for ever, then raise `FileLocked`.
-        In a mounted folder `flock` takes the same lock. When a program is killed, its locks are free a minute later;
-        likewise when the masters do not hear from it, and then the block ends with `Conflict`.
+        The lock is exclusive unless `shared` is set, and is the same lock that `flock` takes on a mount. Wait at most
+        `timeout_s` (None: indefinitely), then raise `FileLocked`.
+
+        Locks expire about a minute after their process dies or loses contact with the masters. If the lock expired
+        during the block, leaving the block raises `Conflict`.
         """
         path = paths.normalise(path)
         self._require_attributes()
@@ -255,15 +257,15 @@ class LockCalls(AttributeCalls):
                 holder = self._locks.id
                 if reply.blocker is None and self._lockable(path).inode == inode:
                     break
-            except (ConnectionFailed, DeadlineExceeded, NoQuorum):  # to unlock it now would take as long
+            except (ConnectionFailed, DeadlineExceeded, NoQuorum):  # an immediate unlock would time out too
                 self._locks.owe(lock)
                 raise
             except BaseException:
                 self._locks.give_up(lock)
                 raise
             if reply.blocker is not None:
-                raise FileLocked(f"{path!r} is locked by somebody else")
-            self._locks.give_up(lock)  # another file has come to the path meanwhile
+                raise FileLocked(f"{path!r} is locked by another holder")
+            self._locks.give_up(lock)  # the file was replaced while this client waited
         try:
             yield
         except BaseException:
@@ -275,7 +277,7 @@ class LockCalls(AttributeCalls):
             self._locks.owe(lock)
             raise
         if holder != self._locks.id:
-            raise Conflict(f"the lock of {path!r} was lost meanwhile, and others may have had it")
+            raise Conflict(f"the lock on {path!r} was lost while in use; another client may have acquired it")
 
     def _lockable(self, path: str) -> FileStatus:
         try:

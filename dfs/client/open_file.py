@@ -1,8 +1,8 @@
-"""A file of the cluster that is held open for reading: a stream with readahead, and reads at any place.
+"""A cluster file open for reading, with sequential readahead and random access.
 
-It keeps to the version that the file had when it was opened: what is appended or put in its place later is not seen.
-Extents are located once, and again only when no known replica of a chunk gives it. Of a file of many extents only the
-pages that were used last are kept.
+The reader sees the version that existed at open; later appends and replacements are not visible. Extents are located
+once, and again only if no known replica of a chunk can be read. For a file with many extents, an LRU cache holds pages
+of the extent list.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 
-RANGE_SIZE_MAX: Final = 2 * 1024 * 1024  # bytes of a range up to which it is fetched as one, such as a Parquet column
-PAGES_MAX: Final = 8  # of extents, kept; 1000 extents each, some 400 KiB
+RANGE_SIZE_MAX: Final = 2 * 1024 * 1024  # bytes; a range up to this size, such as a Parquet column, is not streamed
+PAGES_MAX: Final = 8  # cached pages; each has 1000 extents and takes about 400 KiB
 
 
 class DfsFile(io.RawIOBase):
-    """An open file (`DfsClient.open`); errors are those of dfs.errors.
+    """A binary file open for reading, returned by `DfsClient.open`. Errors are from `dfs.errors`.
 
-    `read_at`, `read_ranges` may be called by any number of threads at once; `read`, `readinto` and `seek` share one
-    position and take turns. `io.BufferedReader` and `io.TextIOWrapper` work on top of it.
+    `read_at`, `readinto_at` and `read_ranges` may run concurrently in any number of threads. `read`, `readinto` and
+    `seek` share one position and are serialized. The file can be wrapped in `io.BufferedReader` and `io.TextIOWrapper`.
     """
 
     mode = "rb"
@@ -53,7 +53,7 @@ class DfsFile(io.RawIOBase):
         relocate: Relocate,
         parallel: int,
     ) -> None:
-        """`sealed_size`: bytes in extents; what is behind them stands in the open tail and is read by `stream`."""
+        """Wrap a located file. The first `sealed_size` bytes are in extents; `stream` reads the open tail."""
         super().__init__()
         self.status = status
         self.name = status.path
@@ -64,11 +64,11 @@ class DfsFile(io.RawIOBase):
         self._relocate = relocate
         self._parallel = parallel
         self._owner = ForkGuard()
-        self._last: Located | None = None  # where the last lone range was
+        self._last: Located | None = None  # the extent of the last single-range read
         self._lock = threading.RLock()
         self._position = 0
         self._last_end = -1  # where the last read ended
-        self._ahead: ReadAhead | None = None  # for those that follow
+        self._ahead: ReadAhead | None = None  # active during sequential reads
 
     @property
     def size(self) -> int:
@@ -78,24 +78,24 @@ class DfsFile(io.RawIOBase):
     def version(self) -> int:
         return self.status.version
 
-    # --- at any place ---------------------------------------------------------------------------------------
+    # --- random access --------------------------------------------------------------------------------------
 
     def read_at(self, offset: int, length: int) -> bytes:
-        """Return up to `length` bytes from `offset` on, fewer only at the file's end; the position stays."""
+        """Return `length` bytes at `offset`, fewer only at end of file. The file position does not change."""
         start, end = self._clipped(offset, length)
         return filled(end - start, lambda view: self._fill([(start, view)]))
 
     def readinto_at(self, offset: int, buffer: WriteableBuffer) -> int:
-        """Fill `buffer` from `offset` on, without a copy on the way; return the bytes got, fewer only at the end."""
+        """Read directly into `buffer` from `offset`; return the byte count, which is short only at end of file."""
         view = memoryview(buffer).cast("B")
         start, end = self._clipped(offset, len(view))
         self._fill([(start, view[: end - start])])
         return end - start
 
     def read_ranges(self, ranges: Sequence[tuple[int, int]]) -> list[bytes]:
-        """Return the bytes of each (offset, length), fewer only at the file's end.
+        """Return the bytes of each (offset, length) range, fewer only at end of file.
 
-        All ranges of a chunk are asked for at once, of one server; different chunks at the same time.
+        Ranges in the same extent are batched into one request. Different extents are read concurrently.
         """
         clipped = [self._clipped(offset, length) for offset, length in ranges]
         found = [bytearray(end - start) for start, end in clipped]
@@ -110,7 +110,7 @@ class DfsFile(io.RawIOBase):
         return start, min(self.size, start + length)
 
     def _fill(self, wanted: Sequence[tuple[int, memoryview]]) -> None:
-        """Bring the bytes at each offset into the memory beside it."""
+        """Fill each buffer with the bytes at its file offset."""
         if len(wanted) == 1 and self._fill_one(*wanted[0]):
             return
         chunks: dict[int, tuple[Located, list[Slice]]] = {}
@@ -129,7 +129,7 @@ class DfsFile(io.RawIOBase):
             pass
 
     def _fill_one(self, start: int, view: memoryview) -> bool:
-        """Read a range that lies within one extent, and return True; False: it is none, or is to be streamed."""
+        """Read a range on the fast path; return False if it is empty, too long, or not within one extent."""
         if not 0 < len(view) <= RANGE_SIZE_MAX or start + len(view) > self._sealed_size:
             return False
         located = self._last
@@ -144,7 +144,7 @@ class DfsFile(io.RawIOBase):
         return True
 
     def _cut(self, start: int, view: memoryview, chunks: dict[int, tuple[Located, list[Slice]]]) -> None:
-        """Add the parts of a range to those of their extents; stream at once what is long, or in the open tail."""
+        """Split a range by extent and add the parts to `chunks`; read long ranges and the open tail immediately."""
         end = start + len(view)
         if len(view) > RANGE_SIZE_MAX or end > self._sealed_size:
             with closing(self._read_ahead(start, end)) as ahead:
@@ -160,7 +160,7 @@ class DfsFile(io.RawIOBase):
             chunks.setdefault(located.index, (located, []))[1].append(part)
             offset += size
 
-    # --- as a stream ----------------------------------------------------------------------------------------
+    # --- sequential access ----------------------------------------------------------------------------------
 
     def readable(self) -> bool:
         self._check_open()
@@ -171,24 +171,24 @@ class DfsFile(io.RawIOBase):
         return True
 
     def write(self, _data: object) -> NoReturn:
-        raise io.UnsupportedOperation("a file of the cluster is open for reading; write with put, append or write_at")
+        raise io.UnsupportedOperation("the file is open for reading only; write with put, append or write_at")
 
     def tell(self) -> int:
         self._check_open()
         return self._position
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """Move the position; behind the end it may stand, and reads give nothing there."""
+        """Set the file position. Seeking beyond the end is allowed; reads there return no data."""
         self._check_open()
         with self._lock:
             bases = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.size}
             if whence not in bases or bases[whence] + offset < 0:
-                raise InvalidArgument(f"there is no position {offset} from {whence} in {self.name!r}")
+                raise InvalidArgument(f"invalid seek to offset {offset} with whence {whence} in {self.name!r}")
             self._position = bases[whence] + offset
             return self._position
 
     def readinto(self, buffer: WriteableBuffer) -> int:
-        """Read on into `buffer`; return the bytes got, fewer than it has room for only at the end."""
+        """Read into `buffer`; return the byte count, which is short only at end of file."""
         view = memoryview(buffer).cast("B")
         with self._lock:
             view = view[: self._left(len(view))]
@@ -199,36 +199,36 @@ class DfsFile(io.RawIOBase):
                 else:
                     ahead.fill(view)
             except BaseException:
-                self._end_run()  # it stands in the midst of something: who reads again begins anew
+                self._end_run()  # the readahead state is undefined after a partial read
                 raise
             self._position = self._last_end = self._position + len(view)
             return len(view)
 
     def read(self, size: int | None = -1) -> bytes:
-        """Read on and return `size` bytes, fewer only at the end; without a size all that is left."""
+        """Read `size` bytes, fewer only at end of file. By default, read to the end."""
         with self._lock:
             length = self._left(size)
             ahead = self._read_on()
             try:
                 data = self.read_at(self._position, length) if ahead is None else ahead.read(length)
             except BaseException:
-                self._end_run()  # likewise
+                self._end_run()  # as in `readinto`
                 raise
             self._position = self._last_end = self._position + length
             return data
 
     def readall(self) -> bytes:
-        """Read on to the end."""
+        """Read from the current position to the end of the file."""
         return self.read()
 
     def _left(self, size: int | None) -> int:
-        """Return how many of `size` bytes there are; None or less than 0: all."""
+        """Return `size` clamped to the remaining bytes; None or a negative size means all of them."""
         self._check_open()
         left = max(0, self.size - self._position)
         return left if size is None or size < 0 else min(size, left)
 
     def _read_on(self) -> ReadAhead | None:
-        """Return what reads ahead, if this read begins where the last one ended; the lock is held."""
+        """Return the readahead state if this read is sequential, else None. The caller holds the lock."""
         if self._ahead is not None and self._ahead.position != self._position:
             self._end_run()
         if self._ahead is None and self._position == self._last_end:
@@ -251,10 +251,10 @@ class DfsFile(io.RawIOBase):
         if ahead is not None:
             ahead.close()
 
-    # --- the end --------------------------------------------------------------------------------------------
+    # --- closing --------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """End the stream; again is harmless."""
+        """Close the file and cancel readahead. Idempotent."""
         if not self.closed and hasattr(self, "_lock") and self._owner.is_here:
             with self._lock:
                 self._end_run()
@@ -262,12 +262,12 @@ class DfsFile(io.RawIOBase):
 
     def _check_open(self) -> None:
         if self.closed:
-            raise ValueError("the file is closed")  # as every file object says it
+            raise ValueError("the file is closed")  # ValueError, as for built-in file objects
         self._owner.check()
 
 
 def bytes_at_hand(file: DfsFile) -> memoryview | None:
-    """Return all bytes of a file so small that they came with its status, else None."""
+    """Return the content of an inline file, which the master sent with its status; None for other files."""
     located = file._table.find(0) if 0 < file.size == file._sealed_size else None
     if located is None or not located.extent.content or located.extent.length != file.size:
         return None
@@ -276,20 +276,23 @@ def bytes_at_hand(file: DfsFile) -> memoryview | None:
 
 
 class ExtentTable:
-    """Thread-safe. `locate` returns the page that begins with the extent of that number, of the same version."""
+    """Maps file offsets to extents, fetching pages on demand. Thread-safe.
+
+    `locate(n)` returns the page that starts with extent number n, for the same file version.
+    """
 
     def __init__(self, first: LocateReply, locate: Callable[[int], LocateReply]) -> None:
         self._locate = locate
         self._lock = threading.Lock()
-        self._firsts = [0]  # of each known page: the number of its first extent
-        self._offsets = [first.first_offset]  # the same: its file offset
+        self._firsts = [0]  # for each known page: the number of its first extent
+        self._offsets = [first.first_offset]  # for each known page: its file offset
         self._pages: OrderedDict[int, Sequence[Located]] = OrderedDict()
         self._end = 0  # file offset up to which pages are known
         self._has_more = True
         self._take(0, first)
 
     def find(self, offset: int) -> Located | None:
-        """Return the extent that holds a file offset, None behind the last one; raise what `locate` raises."""
+        """Return the extent that contains `offset`, or None beyond the last one. Errors of `locate` propagate."""
         with self._lock:
             while offset >= self._end:
                 if not self._has_more:
@@ -314,9 +317,9 @@ class ExtentTable:
         return page
 
     def _take(self, number: int, reply: LocateReply) -> Sequence[Located]:
-        """Keep a page; the lock is held."""
+        """Add a page to the cache. The caller holds the lock."""
         if reply.first_offset != self._offsets[number] or (number and not reply.extents):
-            raise ProtocolError("a master sent other extents than were asked for; is it of another version?")
+            raise ProtocolError("a master returned the wrong page of extents; check that its version matches")
         index, offset, page = self._firsts[number], reply.first_offset, []
         for extent in reply.extents:
             page.append(Located(index, offset, extent, pick(reply.servers, extent.replicas)))

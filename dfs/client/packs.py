@@ -1,8 +1,8 @@
-"""Many small local files into few shared chunks, and into the masters by few calls.
+"""Upload many small files by packing them into shared chunks and committing them in batches.
 
-The caller's thread reads files into a pack; when it is full, one of a few threads stores it as a chunk and commits its
-files in one call. Each file appears at once, whole, or fails by itself. Files are packed in the order in which they
-come: neighbours share chunks, and most often are read and deleted together.
+The calling thread reads files into a pack. A worker thread stores each full pack as one chunk and commits its files in
+one request. Each file appears atomically and fails independently. Files are packed in input order, because neighboring
+files tend to be read and deleted together.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from dfs.errors import Conflict, DeadlineExceeded, DfsError, Retry
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent, PackedFile
 
-PACK_SIZE: Final = 4 * 1024 * 1024  # bytes of one pack: few enough that little waits for the last file of a pack to go
+PACK_SIZE: Final = 4 * 1024 * 1024  # bytes; small, so that one surviving file does not pin much dead space
 PACKED_FILE_SIZE_MAX: Final = 1024 * 1024  # bytes; a larger file gets chunks of its own
-PACKS_AT_ONCE: Final = 3  # one is stored while another is committed; with those being filled about 20 MiB of memory
+PACKS_AT_ONCE: Final = 3  # overlaps storing and committing; about 20 MiB of memory with the packs being filled
 
 
 @dataclass(frozen=True, slots=True)
 class PackItem:
-    """A local file to store as `path`."""
+    """An input of `put_many`: the local file `source`, to be stored as `path`."""
 
     source: Path
     path: str
@@ -39,23 +39,22 @@ class PackItem:
 
 @dataclass(frozen=True, slots=True)
 class HeldItem(PackItem):
-    """Bytes to store as `path`; `source` only names them."""
+    """In-memory content to store as `path`; `source` is only a label."""
 
     content: Buffer
 
 
 @dataclass(frozen=True, slots=True)
 class PackEvents:
-    """Who hears what became of a file; called from any thread. What `failed` raises ends the whole run."""
+    """Callbacks of `put_many`, called from any thread. An exception from `failed` aborts the whole call."""
 
     stored: Callable[[PackItem, int], None]
     failed: Callable[[PackItem, DfsError], None]
-    too_large: Callable[[PackItem], None]  # not packed: put it by itself; called from the caller's thread
+    too_large: Callable[[PackItem], None]  # not stored: use `put`; called from the calling thread
 
 
 class Failures(list[DfsError]):
-    """What went wrong with files. An error of the cluster ends the whole run: it was tried again for as long as the
-    caller allows, and each file would take as long."""
+    """Collects per-file errors. A cluster error is raised instead: every remaining file would time out as well."""
 
     def add(self, _item: PackItem, error: DfsError) -> None:
         if error.retry is not Retry.NEVER or isinstance(error, DeadlineExceeded):
@@ -64,7 +63,7 @@ class Failures(list[DfsError]):
 
 
 class _PackFull(Exception):
-    """A file belongs into the next pack."""
+    """The file does not fit into the current pack."""
 
 
 @dataclass(slots=True)
@@ -81,18 +80,18 @@ class _Pack:
 
 @dataclass(slots=True, kw_only=True)
 class Packer:
-    """Stores many files, each as by a single put; made for each call."""
+    """The state of one `put_many` call."""
 
     upload: Upload
     events: PackEvents
     overwrite: bool
     parents: bool
     replication: int
-    keeps_time: bool  # the files get the local modification times
+    keeps_time: bool  # preserve local modification times, modes and (as root) owners
     cancellation: Cancellation = field(default_factory=Cancellation)
 
     def run(self, items: Iterable[PackItem]) -> None:
-        """Store all; on return every file was told of. Raise what ended the run early."""
+        """Store all items and report each to `events`; raise the error that aborted the run, if any."""
         stored = in_order(
             self._store, self._packs(items), self.cancellation, workers=PACKS_AT_ONCE, window=PACKS_AT_ONCE
         )
@@ -100,7 +99,7 @@ class Packer:
             pass
 
     def _packs(self, items: Iterable[PackItem]) -> Iterator[_Pack]:
-        """Yield full packs, read by the thread that asks for them."""
+        """Read the items on the calling thread and yield each pack when it is full."""
         pack = _Pack()
         for item in items:
             if len(pack.files) == m.PACKED_FILES_MAX:
@@ -128,12 +127,12 @@ class Packer:
             yield pack
 
     def _add(self, item: PackItem, path: str, pack: _Pack) -> PackedFile | None:
-        """Put a file into the pack; None when it is too large or of no fixed size; raise `_PackFull`."""
+        """Add a file to the pack; return None if it cannot be packed. Raise `_PackFull` if it does not fit."""
         return _copy(item.content, path, pack) if isinstance(item, HeldItem) else self._read(item.source, path, pack)
 
     def _read(self, source: Path, path: str, pack: _Pack) -> PackedFile | None:
-        """Read a file into the pack; None when it is too large, no regular file, or claims to be empty and is not."""
-        fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a named pipe is not waited for
+        """Read a file into the pack; return None if it is too large, not regular, or falsely reports size 0."""
+        fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block on a FIFO
         try:
             before = os.fstat(fd)
             size = before.st_size
@@ -142,12 +141,12 @@ class Packer:
             pack.check_room(size)
             got = _read_all(fd, pack.buffer[pack.used : pack.used + max(1, size)])
             if not size and got:
-                return None  # files of /proc say that they are empty, and are not
+                return None  # files in /proc report size 0 but have content
             after = os.fstat(fd)
         finally:
             os.close(fd)
         if got != size or (after.st_size, after.st_mtime_ns) != (size, before.st_mtime_ns):
-            raise Conflict(f"{str(source)!r} changed while it was read; it was not stored: try again when it rests")
+            raise Conflict(f"{str(source)!r} changed while it was read; it was not stored: retry when it is idle")
         extents = (NewExtent(0, pack.used, size),) if size else ()
         pack.used += size
         mtime_ms = kept_time_us(before.st_mtime_ns) // 1000 if self.keeps_time else 0
@@ -171,7 +170,7 @@ class Packer:
 
 
 def _copy(content: Buffer, path: str, pack: _Pack) -> PackedFile | None:
-    """Copy bytes into the pack; None when they are too many."""
+    """Copy bytes into the pack; return None if they exceed `PACKED_FILE_SIZE_MAX`."""
     size = memoryview(content).nbytes
     if size > PACKED_FILE_SIZE_MAX:
         return None
@@ -183,7 +182,7 @@ def _copy(content: Buffer, path: str, pack: _Pack) -> PackedFile | None:
 
 
 def _read_all(fd: int, view: memoryview) -> int:
-    """Read until `view` is full or the file ends; return the bytes got."""
+    """Read until `view` is full or the file ends; return the byte count."""
     got = 0
     while got < len(view) and (count := os.readv(fd, [view[got:]])):
         got += count

@@ -1,4 +1,4 @@
-"""Do the parts of a transfer in several threads, in order, and stop them all at once."""
+"""Run the parts of a transfer on a thread pool, with ordered results, cancellation and progress reporting."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from dfs.clock import Deadline
 from dfs.errors import Overloaded
 from dfs.net.blocking import Channel
 
-LEAVE_WAIT_S = 5.0  # for the threads of a transfer that nobody wants any more; they end as soon as they notice
+LEAVE_WAIT_S = 5.0  # for the threads of an abandoned transfer, which exit as soon as they see the cancellation
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 
 class CancelledTransfer(Exception):
-    """Ends a worker of a transfer that is over: another part failed, or the user left. Never leaves dfs.client."""
+    """Stops a worker after another part failed or the caller abandoned the transfer. Internal to dfs.client."""
 
 
 class Cancellation:
-    """The end of one transfer, as its workers see it: a flag, and a wake-up for those that wait for a server."""
+    """The cancellation flag of one transfer. Setting it also interrupts workers that are blocked on a server."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()  # the garbage collector may end the transfer in the midst of `watched`
+        self._lock = threading.RLock()  # reentrant: the garbage collector may call `cancel` inside `watched`
         self._is_cancelled = False
         self._owner = ForkGuard()
         self._channels: set[Channel] = set()
@@ -39,13 +39,13 @@ class Cancellation:
         return self._is_cancelled
 
     def check(self) -> None:
-        """Raise `CancelledTransfer` when the transfer is over."""
+        """Raise `CancelledTransfer` if the transfer was cancelled."""
         if self._is_cancelled:
             raise CancelledTransfer
 
     @contextmanager
     def watched(self, *channels: Channel) -> Iterator[None]:
-        """Let `cancel` wake whoever waits on one of `channels` inside the block."""
+        """Let `cancel` interrupt waits on `channels` during the block."""
         with self._lock:
             self.check()
             self._channels.update(channels)
@@ -56,8 +56,10 @@ class Cancellation:
                 self._channels.difference_update(channels)
 
     def cancel(self) -> None:
-        """End the transfer. Not in a forked child, where a generator may end that the parent reads on from: it would
-        shut down the parent's connections."""
+        """Cancel the transfer.
+
+        Do nothing in a forked child: finalizing an inherited generator must not shut down the parent's connections.
+        """
         if not self._owner.is_here:
             return
         with self._lock:
@@ -67,7 +69,7 @@ class Cancellation:
 
 
 class Meter:
-    """Sums progress of several threads into one callback; what is done again is not counted again."""
+    """Reports the progress of several threads to one callback, without counting retried bytes twice."""
 
     def __init__(self, progress: Callable[[int], None] | None) -> None:
         self._progress = progress
@@ -81,11 +83,11 @@ class Meter:
                 self._progress(size)
 
     def restart(self) -> None:
-        """Take back all that was counted: the transfer begins anew."""
+        """Reset the progress to zero by reporting a negative count."""
         self.advance(-self._total)
 
     def part(self) -> Callable[[int], None]:
-        """Return a counter for one part: it takes the position reached in the part, and counts new ground only."""
+        """Return a callback that takes the position within one part and counts only bytes beyond its maximum."""
         reached = 0
 
         def at(position: int) -> None:
@@ -98,7 +100,7 @@ class Meter:
 
 
 def begin(thread: threading.Thread) -> threading.Thread:
-    """Start a thread and return it; raise `Overloaded` when the system has none for us."""
+    """Start a thread and return it; raise `Overloaded` if the thread limit is reached."""
     try:
         thread.start()
     except RuntimeError as error:
@@ -107,16 +109,17 @@ def begin(thread: threading.Thread) -> threading.Thread:
 
 
 def _no_thread(error: RuntimeError) -> Overloaded:
-    return Overloaded(f"this process can start no more threads ({error}); raise the limit of its user (ulimit -u)")
+    return Overloaded(f"cannot start more threads ({error}); raise the user's process limit (ulimit -u)")
 
 
 def in_order(
     work: Callable[[T], R], items: Iterable[T], cancellation: Cancellation, *, workers: int, window: int
 ) -> Iterator[R]:
-    """Yield `work(item)` for each item in order, done by up to `workers` threads, at most `window` ahead.
+    """Yield `work(item)` for each item in order, using up to `workers` threads and at most `window` items ahead.
 
-    A single item is done by the caller's thread. When a part fails all parts are cancelled and waited for before this
-    generator ends, so that nobody writes any more; when the caller stops, for up to LEAVE_WAIT_S.
+    A single item runs on the calling thread. If one item fails, the others are cancelled and joined before the error
+    propagates, so no worker writes afterwards. If the caller closes the generator, the join waits at most
+    `LEAVE_WAIT_S`.
     """
     iterator = iter(items)
     head = deque(itertools.islice(iterator, 2))
@@ -151,9 +154,9 @@ def in_order(
 
 
 def _wait_a_while(threads: list[threading.Thread]) -> None:
-    """Wait for the end of threads that were cancelled, but not for ever.
+    """Join cancelled threads, with a timeout.
 
-    The garbage collector may have brought us here: in one of them, or where a lock is held that they need.
+    The garbage collector may run this on one of those threads, or while holding a lock that they need.
     """
     deadline = Deadline.after(LEAVE_WAIT_S)
     for thread in threads:
@@ -162,7 +165,7 @@ def _wait_a_while(threads: list[threading.Thread]) -> None:
 
 
 def _drained(head: deque[T], rest: Iterator[T]) -> Iterator[T]:
-    """Yield all items without keeping one: an item may hold the bytes of a chunk."""
+    """Yield all items without retaining references, because an item may hold a whole chunk in memory."""
     while head:
         yield head.popleft()
     yield from rest

@@ -1,6 +1,6 @@
-"""The client's decisions: how a source becomes chunks, extents become reads, and whom to ask next, and when.
+"""The client's policies: splitting uploads into chunks, planning reads, backoff, and choosing servers.
 
-Pure: time and noise are arguments.
+This module does no I/O. Time and random numbers are passed as arguments.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from dfs.ids import ServerId
 from dfs.net.messages import LocateReply
 from dfs.net.parts import LocatedExtent, ServerInfo
 
-MASTERS_MAX = 16  # addresses a client keeps, given ones and those it was pointed to
+MASTERS_MAX = 16  # master addresses a client keeps, both configured and learned from redirects
 BACKOFF_FIRST_S = 0.05
-BACKOFF_MAX_S = 0.25  # short: an election is over in about a second, and nobody should wait for long after it
-SERVER_BAD_S = 10.0  # a chunk server that failed is asked last for so long; by then the master knows, if it is dead
-SERVER_SLOW_S = 2.0  # one that was overtaken is not read from first for so long
+BACKOFF_MAX_S = 0.25  # short, so that clients resume promptly after an election, which takes about a second
+SERVER_BAD_S = 10.0  # a failed chunk server is tried last for this long; by then the master detects a dead one
+SERVER_SLOW_S = 2.0  # a server that lost to a hedged read is deprioritized for this long
 SERVERS_REMEMBERED_MAX = 1024
-ATTEMPT_GROWTH_MAX = 8  # a silent master gets up to so many times the first attempt's time
+ATTEMPT_GROWTH_MAX = 8  # the timeout for an unresponsive master grows to this multiple of the first one
 
 
 # --- sources into chunks ------------------------------------------------------------------------------
@@ -38,9 +38,9 @@ def split_source(size: int, chunk_size: int) -> Iterator[tuple[int, int]]:
 
 @dataclass(frozen=True, slots=True)
 class ReadPlan:
-    """Read blocks [`block_offset`, +`block_length`) of a chunk; wanted are [`chunk_offset`, +`length`) of them.
+    """A read of `length` bytes at `chunk_offset` in a chunk, which correspond to `file_offset` in the file.
 
-    The wanted bytes stand at `file_offset`. Blocks are whole, but for the last one of the chunk.
+    `block_offset` and `block_length` give the enclosing checksum blocks. Only a chunk's last block may be partial.
     """
 
     extent_index: int
@@ -57,7 +57,7 @@ class ReadPlan:
         return self.block_offset + self.block_length
 
     def after(self, position: int) -> ReadPlan:
-        """Return what is left of this read from chunk byte `position` on, which is the first of one of its blocks."""
+        """Return the remainder of this read from chunk offset `position`, which must be a block boundary."""
         start = max(position, self.chunk_offset)
         skipped = start - self.chunk_offset
         return replace(
@@ -70,33 +70,34 @@ class ReadPlan:
         )
 
     def wanted(self, position: int, size: int) -> tuple[int, int, int]:
-        """Return (skip, length, file offset) of what is wanted of `size` chunk bytes at `position`; length may be 0."""
+        """Return (skip, length, file offset) of the requested part of `size` bytes at `position`; length may be 0."""
         start = max(position, self.chunk_offset)
         end = min(position + size, self.chunk_offset + self.length)
         return start - position, max(0, end - start), self.file_offset + start - self.chunk_offset
 
 
-Relocate = Callable[[ReadPlan, Deadline], tuple[LocatedExtent, tuple[ServerInfo, ...]]]  # the present places of a chunk
+# Fetches a chunk's current locations.
+Relocate = Callable[[ReadPlan, Deadline], tuple[LocatedExtent, tuple[ServerInfo, ...]]]
 
 
 @dataclass(slots=True)
 class Located:
-    """One extent with its place in the file, and its replicas. Both are refreshed when they change."""
+    """An extent with its file offset and replicas. `extent` and `replicas` are updated on relocation."""
 
     index: int
     offset: int
     extent: LocatedExtent
     replicas: tuple[ServerInfo, ...]
-    first: ServerInfo | None = None  # whom to ask first, until `first_until_s` and as long as no server is in trouble
+    first: ServerInfo | None = None  # preferred replica, cached until `first_until_s` while all servers are healthy
     first_until_s: float = 0.0
 
     def plan(self, start: int, length: int) -> ReadPlan:
-        """Return the read of exactly these bytes of the chunk."""
+        """Return the plan for exactly this chunk range, without block alignment."""
         place = self.offset + start - self.extent.chunk_offset
         return ReadPlan(self.index, self.extent, place, start, length, start, length, self.replicas)
 
     def noting(self, relocate: Relocate) -> Relocate:
-        """Return what asks the masters for the extent's present places, and notes them here for all later reads."""
+        """Wrap `relocate` so that the new locations are also cached here for later reads."""
 
         def relocated(plan: ReadPlan, deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
             self.extent, self.replicas = relocate(plan, deadline)
@@ -107,9 +108,10 @@ class Located:
 
 
 def plan_reads(page: LocateReply, first_index: int, *, start: int, end: int, piece_size: int) -> Iterator[ReadPlan]:
-    """Yield the reads of file bytes [`start`, `end`) that lie in a page of extents, the first of number `first_index`.
+    """Yield the reads for the part of file range [`start`, `end`) that a page of extents covers.
 
-    Each read lies within one extent and covers at most `piece_size` chunk bytes (a multiple of the block size).
+    `first_index` is the number of the page's first extent. Each read is within one extent and covers at most
+    `piece_size` bytes, a multiple of the block size.
     """
     offset = page.first_offset
     for index, extent in enumerate(page.extents, first_index):
@@ -134,12 +136,12 @@ def plan_reads(page: LocateReply, first_index: int, *, start: int, end: int, pie
 
 
 def pick(servers: Sequence[ServerInfo], places: Iterable[int]) -> tuple[ServerInfo, ...]:
-    """Return the servers at `places` of a list, as a master's reply names them; a place that names none is left out."""
+    """Return the servers at the given indexes of a master's reply, skipping indexes that are out of range."""
     return tuple(servers[place] for place in places if 0 <= place < len(servers))
 
 
 def clip_range(size: int, offset: int, length: int | None) -> tuple[int, int]:
-    """Return the [start, end) that a request for `length` bytes (None: all) at `offset` gets of `size` bytes."""
+    """Return the range [start, end) of `length` bytes (None: all) at `offset`, clamped to `size`."""
     start = min(offset, size)
     return start, size if length is None else min(size, start + length)
 
@@ -148,23 +150,24 @@ def clip_range(size: int, offset: int, length: int | None) -> tuple[int, int]:
 
 
 def backoff_s(attempt: int, noise: float) -> float:
-    """Return the pause before attempt `attempt` (1 = first repetition), spread by `noise` in [0, 1)."""
+    """Return the delay before retry number `attempt` (from 1), with jitter from `noise` in [0, 1)."""
     longest = min(BACKOFF_MAX_S, BACKOFF_FIRST_S * (1 << min(attempt - 1, 30)))
     return longest * (0.5 + noise / 2)
 
 
 def attempt_timeout_s(first_s: float, silences: int) -> float:
-    """Return how long to wait for a master that was silent `silences` times in this call already.
+    """Return the timeout for a master that has already timed out `silences` times in this call.
 
-    Short at first, so that a paused master does not eat the call's time; longer then, so that a slow one succeeds.
+    It starts short, so that a paused master does not use up the deadline, and grows so that a slow one can reply.
     """
     return first_s * min(1 << min(silences, 30), ATTEMPT_GROWTH_MAX)
 
 
 class MasterRound:
-    """One round of asking: each master at most once, the presumed leader first; silent ones only if all are.
+    """The order of one round of attempts: each master at most once, the presumed leader first.
 
-    A hint moves its master to the front, unless it was asked in this round already: a loop of hints ends by itself.
+    Unresponsive masters are skipped unless all are unresponsive. A leader hint moves a master to the front unless it
+    was already tried in this round, so redirect loops terminate.
     """
 
     def __init__(self, known: Sequence[str], leader: str | None, silent: Collection[str]) -> None:
@@ -174,7 +177,7 @@ class MasterRound:
         self._asked: set[str] = set()
 
     def next(self) -> str | None:
-        """Return the master to ask now, `None` when the round is over."""
+        """Return the next master to try, or None at the end of the round."""
         if not self._waiting:
             return None
         address = self._waiting.pop(0)
@@ -182,7 +185,7 @@ class MasterRound:
         return address
 
     def hint(self, address: str) -> None:
-        """Note that the last one asked takes `address` for the leader."""
+        """Try `address` next, because it was reported to be the leader."""
         if address in self._asked or address in self._silent or len(self._asked) >= MASTERS_MAX:
             return
         if address in self._waiting:
@@ -194,14 +197,14 @@ class MasterRound:
 
 
 def patience_s(usual_s: float, timeout_s: float) -> float:
-    """Return how long to wait for one chunk server: in the time that the caller gave another one can be asked, too."""
+    """Return the timeout for one chunk server: at most half the caller's timeout, leaving time to try another."""
     return min(usual_s, timeout_s / 2)
 
 
 def blamed(error: DfsError, chain: Sequence[ServerInfo]) -> tuple[ServerInfo, ...]:
-    """Return the servers of a chain that a failed write is to leave out next time.
+    """Return the servers to exclude when a failed write is retried.
 
-    Those that the error names; the head, which we talk to, when it names none; nobody when only a token was too old.
+    These are the servers that the error names, or else the head of the chain. An expired token excludes none.
     """
     if error.retry is Retry.REFRESH:
         return ()
@@ -210,7 +213,7 @@ def blamed(error: DfsError, chain: Sequence[ServerInfo]) -> tuple[ServerInfo, ..
 
 
 class ServerHealth:
-    """Which chunk servers failed lately. Each change is one dict operation, so that threads may share it."""
+    """Tracks recently failed and slow chunk servers. Needs no lock, because each update is one dict operation."""
 
     def __init__(self, bad_s: float = SERVER_BAD_S) -> None:
         self._bad_s = bad_s
@@ -227,18 +230,18 @@ class ServerHealth:
         self._bad_until_s.pop(server.server_id, None)
 
     def bad(self, now_s: float) -> set[ServerId]:
-        """Return the servers to be left out of new chunks."""
+        """Return the recently failed servers, which new chunks should avoid."""
         return {key for key, until in self._bad_until_s.copy().items() if until > now_s}
 
     def is_troubled(self, now_s: float) -> bool:
-        """Whether some server failed or was slow lately, so that `order` may be another one than a moment ago."""
+        """Return whether any server recently failed or was slow, in which case a cached `order` may be stale."""
         if not (self._bad_until_s or self._slow_until_s):
             return False
         marks = [*self._bad_until_s.copy().values(), *self._slow_until_s.copy().values()]
         return max(marks, default=0.0) > now_s
 
     def slowed(self, server: ServerInfo, now_s: float) -> None:
-        """Note that a server was overtaken by another one: for a while it is not read from first."""
+        """Record that a server was slow, which deprioritizes it for `SERVER_SLOW_S`."""
         if server.server_id in self._slow_until_s or len(self._slow_until_s) < SERVERS_REMEMBERED_MAX:
             self._slow_until_s[server.server_id] = now_s + SERVER_SLOW_S
 
@@ -249,9 +252,11 @@ class ServerHealth:
         turn: int,
         distance: Callable[[ServerInfo], int] = lambda _server: 0,
     ) -> list[ServerInfo]:
-        """Return all of `servers`: good live ones first, near ones before far ones (`distance`), equally near ones
-        rotated by `turn` to spread load; then those that were slow, those that failed lately, and those that the
-        master holds for dead."""
+        """Return `servers` in order of preference for a read.
+
+        Healthy servers come first, sorted by `distance`, with ties rotated by `turn` to spread the load. Slow servers
+        follow, then recently failed ones, then those that the master considers dead.
+        """
         good: dict[int, list[ServerInfo]] = {}
         rest: tuple[list[ServerInfo], list[ServerInfo], list[ServerInfo]] = ([], [], [])
         bad = self.bad(now_s) if self._bad_until_s else ()

@@ -1,4 +1,4 @@
-"""Quotas as a program sees them: set, clear, list."""
+"""The client API for directory quotas."""
 
 from __future__ import annotations
 
@@ -12,10 +12,13 @@ from dfs.net.parts import QuotaStatus
 
 
 class Quotas(Caller):
-    """Limits of directories: names (files and directories) and stored bytes (with replicas) of all that is below."""
+    """Directory quotas, available as `DfsClient.quotas`.
+
+    A quota limits a tree's number of files and directories (`names`) or its bytes including replicas (`stored_size`).
+    """
 
     def set(self, path: str, *, names: int | None = None, stored_size: int | None = None) -> QuotaStatus:
-        """Set one limit or both; None leaves one as it is. Below the present use they only stop growth."""
+        """Set one or both limits; None leaves a limit unchanged. A limit below current usage only blocks growth."""
         for limit in (names, stored_size):
             if limit is not None and limit < 1:
                 raise InvalidArgument(f"a quota of {limit} would allow nothing; clear it, or set at least 1")
@@ -24,7 +27,7 @@ class Quotas(Caller):
         return self._set(path, -1 if names is None else names, -1 if stored_size is None else stored_size)
 
     def clear(self, path: str, *, names: bool = True, stored_size: bool = True) -> QuotaStatus:
-        """Lift the limits that are named."""
+        """Remove the selected limits, by default both."""
         return self._set(path, 0 if names else -1, 0 if stored_size else -1)
 
     def _set(self, path: str, names: int, stored_size: int) -> QuotaStatus:
@@ -32,11 +35,11 @@ class Quotas(Caller):
         return self._change(lambda call: m.SetQuota(call, path, names, stored_size), m.QuotaReply).quota
 
     def list(self, path: str = "/") -> Iterator[QuotaStatus]:
-        """Yield the quotas of a directory and of those in it, by path."""
+        """Yield the quotas of a directory and of all directories below it, sorted by path."""
         yield from self._pages(path, is_effective=False)
 
     def effective(self, path: str) -> Iterator[QuotaStatus]:
-        """Yield the quotas that a path is subject to: its own, and those of the directories that it lies in."""
+        """Yield the quotas that apply to a path: its own and those of its ancestors."""
         yield from self._pages(path, is_effective=True)
 
     def _pages(self, path: str, *, is_effective: bool) -> Iterator[QuotaStatus]:

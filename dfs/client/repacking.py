@@ -1,12 +1,10 @@
-"""Move bytes anew so that space comes back and files stay quick to read; nobody sees a change of content.
+"""Rewrite data to reclaim space and reduce fragmentation, without changing file contents.
 
-Repacking stores the files of half-empty shared chunks again (docs/internals/small-files.md), in
-two walks over a tree: the first
-adds up what is alive of each chunk, the second moves. Merging turns the many small extents of a file into few large
-ones. The masters move no bytes, so the client that made the extents, or an administrator's, does the work.
+Repacking moves small files out of shared chunks that are under half full (docs/internals/small-files.md). It walks the
+tree twice: once to total the live bytes of each chunk, and once to move files. Merging rewrites a file's many small
+extents as a few large ones. Clients do both, because the masters never transfer chunk data.
 
-Each commit is made only if the file still has the version that was read: a writer in between wins, and nothing needs a
-lock.
+Each commit is conditional on the version that was read, so a concurrent writer wins and no lock is needed.
 """
 
 from __future__ import annotations
@@ -29,15 +27,15 @@ from dfs.ids import ChunkHandle
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, NewExtent, PackedFile
 
-LIVE_SHARE_MIN: Final = 0.5  # of a chunk, below which its files are moved: so no byte moves more than log n times
-WASTE_MIN: Final = 64 * 1024  # bytes of a chunk; less is not worth a commit
-MERGE_AT_COUNT: Final = 1024  # extents: an overwrite in place that leaves more of them, and small ones, merges them
-MERGE_AT_SIZE: Final = 1024 * 1024  # bytes of an extent on average; files of larger ones are left alone
+LIVE_SHARE_MIN: Final = 0.5  # repack below this live fraction, so that a byte moves O(log n) times
+WASTE_MIN: Final = 64 * 1024  # dead bytes in a chunk; less is not worth a commit
+MERGE_AT_COUNT: Final = 1024  # a write that leaves a file with more extents than this triggers a merge
+MERGE_AT_SIZE: Final = 1024 * 1024  # but only if the average extent is smaller than this many bytes
 
 
 @dataclass(slots=True)
 class Usage:
-    """What a tree uses of a chunk: `live` bytes of its `length`; `is_pinned`: also by files that are not moved."""
+    """A tree's use of a chunk: `live` of its `length` bytes. `is_pinned` means that an unmovable file uses it."""
 
     length: int
     live: int = 0
@@ -46,7 +44,10 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class RepackReport:
-    """What one run did. `conflict_count`: files that were changed or removed meanwhile, and left as they are."""
+    """The result of `repack`: the files and bytes moved, and the number of chunks selected.
+
+    `conflict_count` is the number of files skipped because they were modified or deleted concurrently.
+    """
 
     file_count: int
     size: int
@@ -61,9 +62,9 @@ class _Pack:
 
 
 def plan_repack(usage: Mapping[ChunkHandle, Usage]) -> set[ChunkHandle]:
-    """Return the chunks whose files are to be moved: less than half of them is alive, and all of that can be moved.
+    """Return the chunks to repack: those that are less than half live and used only by movable files.
 
-    Copies of a file count twice, so a chunk may look fuller than it is, never emptier.
+    Copies of a file are counted separately, so usage may be overestimated but never underestimated.
     """
     return {
         handle
@@ -73,7 +74,7 @@ def plan_repack(usage: Mapping[ChunkHandle, Usage]) -> set[ChunkHandle]:
 
 
 def count_usage(pages: Iterable[m.LocateManyReply]) -> dict[ChunkHandle, Usage]:
-    """Add up what the files of all pages use of their chunks."""
+    """Total the live bytes of each chunk over all pages."""
     usage: dict[ChunkHandle, Usage] = {}
     for page in pages:
         known = [usage.setdefault(chunk.handle, Usage(chunk.length)) for chunk in page.chunks]
@@ -86,7 +87,7 @@ def count_usage(pages: Iterable[m.LocateManyReply]) -> dict[ChunkHandle, Usage]:
 
 
 class Repacking:
-    """Moves the files below one directory; made for each call."""
+    """The state of one `repack` call."""
 
     def __init__(self, reader: ReplicaReader, upload: Upload) -> None:
         self._reader = reader
@@ -96,7 +97,7 @@ class Repacking:
         self._file_count = self._size = self._conflict_count = 0
 
     def run(self, root: str, pages: Callable[[], Iterator[m.LocateManyReply]]) -> RepackReport:
-        """Move what is worth it below the directory `root`, of which `pages` walks the content."""
+        """Repack the tree at `root`. Each call of `pages` starts a new walk of it."""
         wanted = plan_repack(count_usage(pages()))
         if wanted:
             for page in pages():
@@ -143,7 +144,7 @@ class Repacking:
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """Bytes [`offset`, +`length`) of a file, in `count` extents, are to become one chunk."""
+    """A file range of `count` extents to rewrite as one chunk."""
 
     offset: int
     length: int
@@ -151,18 +152,18 @@ class Merge:
 
 
 def is_fragmented(status: FileStatus) -> bool:
-    """Return whether a file has so many small extents that merging pays by itself."""
+    """Return whether a file has enough small extents to be merged automatically."""
     return status.extent_count > MERGE_AT_COUNT and status.size < status.extent_count * MERGE_AT_SIZE
 
 
 def plan_merges(lengths: Iterable[int], chunk_size: int) -> list[Merge]:
-    """Return the runs of adjacent extents of at most half a chunk, joined up to a chunk each.
+    """Group adjacent extents of at most half a chunk into runs of at most one chunk.
 
-    A larger extent is never rewritten: a merge moves each byte of a file of n extents O(log n) times in its life.
+    Larger extents are never rewritten, so each byte of a file with n extents moves O(log n) times in total.
     """
     merges: list[Merge] = []
     start = size = count = offset = 0
-    for length in (*lengths, chunk_size):  # the last one ends the last run
+    for length in (*lengths, chunk_size):  # the sentinel ends the last run
         is_small = length <= chunk_size // 2
         if not is_small or size + length > chunk_size:
             if count > 1:
@@ -177,16 +178,18 @@ def plan_merges(lengths: Iterable[int], chunk_size: int) -> list[Merge]:
 
 
 def merge_extents(download: Download, upload: Upload, path: str, chunk_size: int, version: int = 0) -> FileStatus:
-    """Merge what is worth it in one file; return its status. Raise `Conflict` when somebody changes it meanwhile, or
-    it has another `version` already."""
+    """Merge a file's small extents and return its status.
+
+    Raise `Conflict` if the file changes concurrently, or if a nonzero `version` is no longer current.
+    """
     status, extents = download.extents(path)
     if version not in (0, status.version):
-        raise Conflict(f"{path!r} was changed by somebody before its extents were merged; merge it again")
+        raise Conflict(f"{path!r} changed before its extents were merged; retry the operation")
     for merge in plan_merges((extent.length for extent in extents), chunk_size):
         content = io.BytesIO()
         read = download.get(path, content, offset=merge.offset, length=merge.length)
         if read.version != status.version:
-            raise Conflict(f"{path!r} was changed by somebody while its extents were merged; merge it again")
+            raise Conflict(f"{path!r} changed while its extents were merged; retry the operation")
         content.seek(0)
         commit = m.WriteRange(NO_CALL, path, merge.offset, (), (), status.version, is_same_content=True)
         status = upload.store(content, commit, status.replication)

@@ -1,7 +1,7 @@
-"""The user's own file of settings, `metadata.json`: where they are, which cluster, and how they like it.
+"""The per-user settings file, `metadata.json`: working directory, cluster selection and preferences.
 
-Keys that this version does not know are kept. The file is private (0600) and replaced as a whole, so that a reader
-never sees half of it; of two programs that save at once the later one wins.
+Unknown keys are preserved. The file has mode 0600 and is replaced atomically; if two processes save concurrently, the
+later one wins.
 """
 
 from __future__ import annotations
@@ -27,28 +27,31 @@ if TYPE_CHECKING:
 
 ENVIRONMENT_KEY: Final = "DFS_SETTINGS"
 FILE_NAME: Final = "metadata.json"
-MASTERS_MAX: Final = 16  # as dfs.client.plan.MASTERS_MAX, whose import costs more than `dfs pwd` does
-NOWHERE: Final = Path("/nonexistent")  # the folder of who has none: all settings are unset there, none can be written
-FILE_SIZE_MAX: Final = 1024 * 1024  # bytes; a larger file is not ours
+MASTERS_MAX: Final = 16  # duplicates dfs.client.plan.MASTERS_MAX, whose import would slow down `dfs pwd`
+NOWHERE: Final = Path("/nonexistent")  # used without a home directory: defaults apply, and saving fails
+FILE_SIZE_MAX: Final = 1024 * 1024  # bytes; a larger file is treated as damaged
 OUTPUTS: Final = ("text", "json")
 TIMEOUT_S_MAX: Final = 24 * 3600.0
 
 
 def settings_path(environ: Mapping[str, str]) -> Path:
-    """Return where the settings are: `DFS_SETTINGS`, else metadata.json in the user's configuration folder."""
+    """Return the settings path: `DFS_SETTINGS`, or metadata.json in the user's configuration directory."""
     explicit = environ.get(ENVIRONMENT_KEY, "")
     if explicit:
         return Path(explicit).expanduser()
     try:
         folder = Path(platformdirs.user_config_dir("dfs"))
-    except RuntimeError:  # no HOME, and a user that this machine does not know: a container
+    except RuntimeError:  # no HOME and no passwd entry, as in a container
         return NOWHERE / FILE_NAME
     return (folder if folder.is_absolute() else NOWHERE) / FILE_NAME
 
 
 @dataclass(slots=True, kw_only=True)
 class Settings:
-    """`None`, `()` and 0 mean "unset". `cwd` and `previous_cwd` are remote paths, `config` and `secret_file` local."""
+    """A user's settings; `None`, `()` and 0 mean unset.
+
+    `cwd` and `previous_cwd` are cluster paths. `config` and `secret_file` are local paths.
+    """
 
     cwd: str = paths.ROOT
     previous_cwd: str = paths.ROOT  # where `cd -` goes
@@ -62,20 +65,20 @@ class Settings:
     local_reads: bool = True
     hedged_reads: bool = True
     rack: str | None = None
-    unknown: dict[str, Any] = field(default_factory=dict)  # keys of other versions, kept as they are
+    unknown: dict[str, Any] = field(default_factory=dict)  # keys of other versions, preserved on save
 
     def __post_init__(self) -> None:
         self.check()
 
     def check(self) -> None:
-        """Raise `ConfigError` that names the key whose value is impossible."""
+        """Raise `ConfigError` for the first invalid value."""
         for key, (is_possible, wanted) in _RULES.items():
             if not is_possible(getattr(self, key)):
                 raise ConfigError(f"the setting {key!r} must be {wanted}")
 
     @classmethod
     def load(cls, path: Path) -> Settings:
-        """Return the settings of `path`, all defaults when there is no file; raise `ConfigError` when it is damaged."""
+        """Load the settings, or defaults if the file is missing; raise `ConfigError` if it is damaged."""
         try:
             if not path.exists():
                 return cls()
@@ -92,7 +95,7 @@ class Settings:
         if not isinstance(values, dict):
             raise ConfigError(f"the settings file {path} does not hold a JSON object; {_way_out(path)}")
         known = {key: values.pop(key) for key in KEYS if key in values}
-        for typed in [key for key in values if key.lower() in KEYS]:  # by hand, in capitals
+        for typed in [key for key in values if key.lower() in KEYS]:  # accept uppercase keys from manual edits
             known.setdefault(typed.lower(), values.pop(typed))
         if isinstance(known.get("masters"), list):
             known["masters"] = tuple(known["masters"])
@@ -102,25 +105,25 @@ class Settings:
             raise ConfigError(f"the settings file {path} is damaged: {error}; {_way_out(path)}") from None
 
     def read_rules(self) -> ReadRules:
-        """Return how this user wants chunks to be read."""
+        """Return the read options that these settings select."""
         from dfs.client.rpc.connections import ReadRules  # noqa: PLC0415 - `dfs pwd` needs no network
 
         return ReadRules(local=self.local_reads, hedged=self.hedged_reads, rack=self.rack or "")
 
     def save(self, path: Path) -> None:
-        """Replace the file atomically and durably, readable by its user only; folders are made when missing."""
+        """Replace the file atomically and durably with mode 0600, creating missing directories."""
         self.check()
         values = {key: getattr(self, key) for key in KEYS} | self.unknown
         # A byte of a local path that is not UTF-8 becomes \udcXX, which JSON reads back unchanged.
         data = (json.dumps(values, indent=2, ensure_ascii=False) + "\n").encode(errors="backslashreplace")
         try:
-            target = Path(os.path.realpath(path))  # a link stays a link
+            target = Path(os.path.realpath(path))  # preserve a symbolic link
             target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             _replace_file(target, data)
         except OSError as error:
             why = error.strerror or error
             raise ConfigError(
-                f"cannot write the settings file {path}: {why}; {ENVIRONMENT_KEY}=FILE names another"
+                f"cannot write the settings file {path}: {why}; set {ENVIRONMENT_KEY}=FILE to use another file"
             ) from None
 
 
@@ -155,7 +158,7 @@ def _is_yes_or_no(value: object) -> bool:
     return isinstance(value, bool)
 
 
-# key -> (what a value must fulfil, the same in words)
+# key -> (validator, description of the valid values)
 _RULES: Final[dict[str, tuple[Callable[[object], bool], str]]] = {
     "cwd": (_is_stored_path, "an absolute path of the cluster"),
     "previous_cwd": (_is_stored_path, "an absolute path of the cluster"),
@@ -189,4 +192,4 @@ def _replace_file(target: Path, data: bytes) -> None:
 
 
 def _way_out(path: Path) -> str:
-    return f"repair it, or start afresh with: rm {shell_quote(str(path))}"
+    return f"repair it, or reset the settings with: rm {shell_quote(str(path))}"

@@ -1,4 +1,4 @@
-"""Snapshots as a program sees them: make, list, go back, remove, and tell what differs between two states of a tree."""
+"""The client API for snapshots, and the comparison of two directory trees."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dfs.net.parts import FileStatus, Kind, SnapshotStatus
 
 
 class Snapshots(Caller):
-    """The snapshots of directories; `directory` is always the path of the live one."""
+    """Directory snapshots, available as `DfsClient.snapshots`. `directory` is always the live directory's path."""
 
     def __init__(
         self, masters: Masters, calls: Calls, timeout_s: float, list_directory: Callable[[str], Iterator[FileStatus]]
@@ -23,25 +23,25 @@ class Snapshots(Caller):
         self._list_directory = list_directory
 
     def path(self, directory: str, name: str) -> str:
-        """Return where the content of a snapshot is read."""
+        """Return the path under which a snapshot's content can be read."""
         paths.check_name(name)
         return paths.join(paths.join(paths.normalise(directory), paths.SNAPSHOTS), name)
 
     def create(self, directory: str, name: str) -> SnapshotStatus:
-        """Keep a directory as it is now, at once and whatever its size; raise `AlreadyExists`."""
+        """Snapshot a directory atomically, in constant time; raise `AlreadyExists` if the name is taken."""
         directory = paths.normalise(directory)
         return self._change(lambda call: m.CreateSnapshot(call, directory, name), m.SnapshotReply).snapshot
 
     def remove(self, directory: str, name: str) -> SnapshotStatus:
-        """Give a snapshot up: what only it held is released. Returns what it was."""
+        """Delete a snapshot, freeing the data that only it references, and return its last status."""
         directory = paths.normalise(directory)
         return self._change(lambda call: m.RemoveSnapshot(call, directory, name), m.SnapshotReply).snapshot
 
     def restore(self, directory: str, name: str, inner: str = "", *, safety_name: str = "") -> FileStatus:
-        """Make a directory, or what is at `inner` in it, what it was in a snapshot, atomically.
+        """Restore a directory, or the relative path `inner` in it, from a snapshot atomically.
 
-        With `safety_name` the directory as it is now is kept in a snapshot of that name; without, what is there now
-        and in no snapshot is released.
+        With `safety_name`, the current state is first saved as a snapshot of that name. Otherwise, replaced data that
+        is in no snapshot is deleted permanently.
         """
         directory = paths.normalise(directory)
         inner = paths.normalise(inner)[1:] if inner else ""
@@ -50,7 +50,7 @@ class Snapshots(Caller):
         ).status
 
     def list(self, path: str = "/") -> Iterator[SnapshotStatus]:
-        """Yield the snapshots of a directory and of those in it, by directory and name."""
+        """Yield the snapshots of a directory and of all directories below it, sorted by directory and name."""
         path, after = paths.normalise(path), ("", "")
         while True:
             reply = self._ask(m.ListSnapshots(path, *after), m.ListSnapshotsReply)
@@ -60,12 +60,13 @@ class Snapshots(Caller):
             after = reply.entries[-1].directory, reply.entries[-1].name
 
     def changes(self, directory: str, old: str, new: str = "") -> Iterator[Change]:
-        """Yield what changed between two snapshots, or from a snapshot to the present (`new` ""), by path.
+        """Yield the changes from snapshot `old` to snapshot `new` (default: the live directory), sorted by path.
 
-        Both trees are listed: it takes a call for each thousand entries. Renames are recognised by inode.
+        Both trees are listed in full, with one request per directory and 1,000 entries. Renames are detected by inode
+        number.
         """
         if old == new:
-            raise InvalidArgument(f"snapshot {old!r} is compared with itself; name two")
+            raise InvalidArgument(f"cannot compare snapshot {old!r} with itself; specify two different snapshots")
         before = self.path(directory, old)
         after = self.path(directory, new) if new else paths.normalise(directory)
         yield from compare_trees(
@@ -74,7 +75,7 @@ class Snapshots(Caller):
         )
 
 
-Listing = Callable[[str], Iterator[FileStatus]]  # of a relative path ("" = the top): its entries by name
+Listing = Callable[[str], Iterator[FileStatus]]  # lists a relative path ("" is the root), sorted by name
 
 
 class ChangeKind(enum.Enum):
@@ -88,9 +89,10 @@ class ChangeKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One difference. `path` is relative, in the new tree but for a deletion; `source` is where a renamed thing was.
+    """One difference between two trees.
 
-    A created or deleted directory stands for all that is in it.
+    `path` is relative and refers to the new tree, except for a deletion. `source` is the old path of a renamed entry.
+    The contents of a created or deleted directory are not listed separately.
     """
 
     kind: ChangeKind
@@ -101,7 +103,7 @@ class Change:
 
 @dataclass(slots=True)
 class _Found:
-    """What is in one tree only, by inode; and changes that are certain."""
+    """Entries found in only one tree, keyed by (inode, path), and the changes already classified."""
 
     created: dict[tuple[int, str], FileStatus] = field(default_factory=dict)
     deleted: dict[tuple[int, str], FileStatus] = field(default_factory=dict)
@@ -109,7 +111,7 @@ class _Found:
 
 
 def compare_trees(old: Listing, new: Listing) -> list[Change]:
-    """Return the differences by path. Memory follows their number, not the size of the trees."""
+    """Return the differences sorted by path. Memory use depends on their number, not on the size of the trees."""
     found = _Found()
     pairs = [("", "")]
     while pairs:
@@ -125,7 +127,7 @@ def compare_trees(old: Listing, new: Listing) -> list[Change]:
 def _compare_directories(
     old_path: str, new_path: str, old: Listing, new: Listing, found: _Found, pairs: list[tuple[str, str]]
 ) -> None:
-    """Compare the entries of one directory; `pairs` gets the subdirectories that both have."""
+    """Compare the entries of one directory, adding the subdirectories present in both trees to `pairs`."""
     before, after = old(old_path), new(new_path)
     left, right = next(before, None), next(after, None)
     while left is not None or right is not None:
@@ -144,7 +146,7 @@ def _compare_directories(
 def _compare_entries(
     old_path: str, new_path: str, left: FileStatus, right: FileStatus, found: _Found, pairs: list[tuple[str, str]]
 ) -> None:
-    """Compare what has the same name, or was renamed."""
+    """Compare two entries that have the same name or were matched as a rename."""
     if left.kind is not right.kind:
         found.deleted[left.inode, old_path] = left
         found.created[right.inode, new_path] = right

@@ -1,4 +1,4 @@
-"""Several files that appear at one instant, all or none."""
+"""Atomic commit of several files."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
 
 class Transaction:
-    """What a program writes in the `with` block (`DfsClient.transaction`) is there when that ends, all at one instant;
-    nothing of it when the block fails, or when one of the files cannot be there.
+    """A set of files that is committed atomically when the `with` block ends; see `DfsClient.transaction`.
 
-    Up to 1,000 files, new or replaced; adding to the end of files is not possible here.
+    If the block raises or any file cannot be committed, nothing is stored. A transaction can create or replace up to
+    1,000 files. Appending is not supported.
     """
 
     def __init__(self, client: DfsClient, *, parents: bool) -> None:
@@ -40,7 +40,7 @@ class Transaction:
     def open(self, path: AnyPath, mode: str = "wb", *, encoding: str | None = None) -> Any:
         """Open a file for writing, as `DfsClient.open` does."""
         if "r" in mode or "a" in mode:
-            raise InvalidArgument(f"mode {mode!r}: a transaction writes new files (x), or whole ones anew (w)")
+            raise InvalidArgument(f"mode {mode!r}: a transaction can only create (x) or replace (w) files")
         file = self._client.open(path, mode, parents=self._parents, commit=False, encoding=encoding)
         writer = file.writer if isinstance(file, TextWriter) else file
         assert isinstance(writer, DfsWriter), "it was opened for writing"
@@ -56,7 +56,7 @@ class Transaction:
                 copy_all(opened(source), file.write)
 
     def commit(self) -> None:
-        """Let all files be there; raise when one of them cannot be."""
+        """Commit all files atomically; if any cannot be committed, discard all and raise."""
         try:
             commit_together(self._files, parents=self._parents)
         except BaseException:
@@ -65,7 +65,7 @@ class Transaction:
         self._files = []
 
     def discard(self) -> None:
-        """Let none of them be there."""
+        """Discard all files without storing them."""
         files, self._files = self._files, []
         for file in files:
             file.discard()
@@ -81,23 +81,20 @@ class Transaction:
 
 
 def commit_together(writers: Sequence[DfsWriter], *, parents: bool) -> None:
-    """Make files of closed writers that were opened without `commit`, at one instant; raise, and nothing happened.
-
-    Those that were discarded take no part.
-    """
+    """Atomically commit closed writers that were opened with `commit=False`, skipping discarded ones."""
     writers = [writer for writer in writers if writer.is_wanted]
     if not writers:
         return
     goals = {writer.replication for writer in writers}
     if len(goals) > 1:
-        raise InvalidArgument("files that are committed together have the same replication")
+        raise InvalidArgument("files that are committed together must have the same replication")
     _commit(writers[0].upload, writers, goals.pop(), parents=parents)
     for writer in writers:
         writer.settle()
 
 
 def _commit(upload: Upload, writers: Sequence[DfsWriter], replication: int, *, parents: bool) -> None:
-    packs = [bytearray()]  # of small files, as a put of many makes them
+    packs = [bytearray()]  # small files share chunks, as in `put_many`
     files: list[PackedFile] = []
     for writer in writers:
         held = len(writer.head)

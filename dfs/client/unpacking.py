@@ -1,8 +1,8 @@
-"""Many small remote files into a local folder: located by pages, read from their chunks in long runs, written at once.
+"""Download many small files to local files, coalescing the reads from shared chunks.
 
-The files of one page that lie in one chunk are read in runs: adjacent blocks in one request. Bytes between them are
-read along where that is cheaper than another request. A file for which that fails, for whatever reason, is left to an
-ordinary get, which looks it up anew.
+Files of one page that are close together in a chunk form a run, which is read with one request. Gaps are read and
+discarded when that is cheaper than another request. If a run fails for any reason, its files are left to an ordinary
+`get`, which locates them again.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from dfs.log import get_logger
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind, LocatedExtent, LocatedFile, ServerInfo
 
-RUN_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes read at once
-GAP_MAX: Final = 256 * 1024  # bytes between two files of a run that are read and thrown away
+RUN_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes in one request
+GAP_MAX: Final = 256 * 1024  # largest gap between two files of a run, in bytes
 RUNS_AT_ONCE: Final = 3
-BAD_SHARE: Final = 10  # times as long as a read was in vain, its servers are left alone
+BAD_SHARE: Final = 10  # after a failed read, skip its servers for this multiple of the time it took
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class UnpackItem:
-    """A remote file as a page told it, its full path, and where it goes."""
+    """A file to download: its entry in a `locate_many` page, its full cluster path, and the local target."""
 
     file: LocatedFile
     path: str
@@ -47,16 +47,16 @@ class UnpackItem:
 
 @dataclass(frozen=True, slots=True)
 class UnpackEvents:
-    """Who hears what became of a file; called from any thread. What `failed` raises ends the whole run."""
+    """Callbacks of `get_many`, called from any thread. An exception from `failed` aborts the whole call."""
 
     fetched: Callable[[UnpackItem], None]
     failed: Callable[[UnpackItem, DfsError], None]
-    left_over: Callable[[UnpackItem], None]  # not fetched: get it by itself
+    left_over: Callable[[UnpackItem], None]  # not downloaded: use `get`
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Bytes [`start`, `end`) of number `chunk` of a page's chunks (whole blocks), and the files in them."""
+    """The block-aligned range [`start`, `end`) of the page's chunk number `chunk`, and the files in that range."""
 
     chunk: int
     start: int
@@ -65,46 +65,48 @@ class Run:
 
 
 class SilentServers:
-    """Chunk servers that gave nothing to a read of many for as long as its caller allows. What only they have is not
-    tried for a while: each file would take as long, and there may be thousands."""
+    """A circuit breaker for chunk servers that failed during a batch read.
+
+    Files stored only on those servers fail fast for a while; otherwise each of thousands of files would time out.
+    """
 
     def __init__(self) -> None:
         self._until_s: dict[ServerId, float] = {}
         self._error: DfsError | None = None
 
     def check(self, path: str, holders: frozenset[ServerId]) -> None:
-        """Raise unless somebody else has the chunk of `path`, which is at `holders`."""
+        """Raise if all `holders`, the servers that store `path`, failed recently."""
         now_s = time.monotonic()
         is_vain = holders and all(self._until_s.get(server, 0.0) > now_s for server in holders)
         if is_vain and self._error is not None:
-            raise type(self._error)(f"{path!r} was not tried, because its servers are silent: {self._error.message}")
+            raise type(self._error)(f"{path!r} was skipped because its servers are unresponsive: {self._error.message}")
 
     @contextmanager
     def heeded(self, path: str, holders: frozenset[ServerId]) -> Iterator[None]:
-        """Read a file in a block, unless that is in vain; note who is silent."""
+        """Guard a read: fail fast as `check` does, and record the servers if the read times out or cannot connect."""
         self.check(path, holders)
         begun_s = time.monotonic()
         try:
             yield
         except (ConnectionFailed, DeadlineExceeded) as error:
             self._error, now_s = error, time.monotonic()
-            vain_s = min(SERVER_BAD_S, BAD_SHARE * (now_s - begun_s))  # one that is being restarted refuses at once
+            vain_s = min(SERVER_BAD_S, BAD_SHARE * (now_s - begun_s))  # short if a restarting server refused
             self._until_s.update(dict.fromkeys(holders, now_s + vain_s))
             raise
 
 
 def holders_of(page: LocateManyReply) -> list[frozenset[ServerId]]:
-    """Return who has each chunk of a page."""
+    """Return the servers that store each chunk of a page."""
     return [frozenset(server.server_id for server in pick(page.servers, chunk.replicas)) for chunk in page.chunks]
 
 
 def is_packable(file: LocatedFile) -> bool:
-    """Whether a file is small and in one piece: all that the files of a pack are."""
+    """Return whether a file can be read as part of a run: at most 1 MiB, in at most one extent."""
     return not file.is_partial and file.size <= RUN_SIZE_MAX // 4 and len(file.extents) <= 1 and file.kind is Kind.FILE
 
 
 def plan_runs(items: Iterable[UnpackItem], lengths: list[int]) -> Iterator[Run]:
-    """Yield the runs that cover the extents of all files; `lengths` are those of the chunks."""
+    """Yield the runs that cover all files; `lengths` are the chunk lengths."""
     run: list[UnpackItem] = []
     chunk = start = end = 0
     places = [(item.file.extents[0], item) for item in items if item.file.extents]
@@ -125,7 +127,7 @@ def plan_runs(items: Iterable[UnpackItem], lengths: list[int]) -> Iterator[Run]:
 
 @dataclass(slots=True)
 class Unpacker:
-    """Fetches the packable files of pages; made for each call."""
+    """Downloads the packable files of a sequence of pages. One instance serves one call."""
 
     reader: ReplicaReader
     events: UnpackEvents
@@ -134,7 +136,7 @@ class Unpacker:
     silent: SilentServers = field(default_factory=SilentServers)
 
     def run(self, pages: Iterable[tuple[LocateManyReply, list[UnpackItem]]]) -> None:
-        """Fetch the items of all pages; on return every one was told of. Raise what ended the run early."""
+        """Download all items and report each to `events`; raise the error that aborted the run, if any."""
         done = in_order(
             lambda work: work(), self._works(pages), self.cancellation, workers=RUNS_AT_ONCE, window=2 * RUNS_AT_ONCE
         )
@@ -191,4 +193,4 @@ def read_run(reader: ReplicaReader, page: LocateManyReply, run: Run, cancellatio
 
 
 def _do_not(_plan: ReadPlan, _deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
-    raise ConnectionFailed("the files of a run are looked up one by one when it cannot be read")
+    raise ConnectionFailed("the batch read failed; its files must be read individually")

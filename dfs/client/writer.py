@@ -1,8 +1,8 @@
-"""A file that a program writes as it writes any other: its bytes are sent meanwhile, and it is there when it is closed.
+"""A file open for writing. Data is uploaded as it is written and committed atomically on close.
 
-Up to `HEAD_SIZE` bytes are stored by one small put. More go chunk by chunk: each is sent while it is written, and kept
-in memory until all its servers have it on disk, because another chain may have to get it anew. A program that pauses
-keeps no server waiting: from then on its chunks are sent when they are whole.
+A file of up to `HEAD_SIZE` bytes is buffered and stored with one small upload. A larger file is streamed chunk by
+chunk. Each chunk stays in memory until all of its servers have it on disk, because a retry must resend it. If the
+program pauses, the writer switches to sending only complete chunks, so that no server is kept waiting.
 """
 
 from __future__ import annotations
@@ -27,31 +27,31 @@ from dfs.net.parts import FileStatus, NewChunk
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-HEAD_SIZE: Final = PIECE_SIZE  # bytes; a file of up to so many needs no thread, and a name that is taken shows soon
-WAITING_SIZE: Final = 64 * 1024  # bytes that a closed file keeps until others are committed with it: it is one of 1,000
-AHEAD_SIZE: Final = 32 * 1024 * 1024  # bytes that may be written while the chunk before them is not on disk yet
-MEMORY_SIZE: Final = 4 * PIECE_SIZE  # bytes asked of the system at once: two huge pages
-SENDERS_MAX: Final = 2  # chunks of one file on their way; each goes to several servers
-PAUSE_S: Final = 1.0  # without a further piece, after which no server waits for this program any more
-HELD_S: Final = 20.0  # the same for one that waits for us; servers wait for a minute
+HEAD_SIZE: Final = PIECE_SIZE  # bytes buffered before streaming starts; a smaller file needs no thread
+WAITING_SIZE: Final = 64 * 1024  # bytes that a closed file may buffer; a transaction has up to 1,000 such files
+AHEAD_SIZE: Final = 32 * 1024 * 1024  # bytes that may be buffered while the previous chunk is not yet on disk
+MEMORY_SIZE: Final = 4 * PIECE_SIZE  # bytes per mmap call: two huge pages
+SENDERS_MAX: Final = 2  # chunks of one file in flight; each involves several servers
+PAUSE_S: Final = 1.0  # stop streaming a chunk if the program does not fill a piece within this time
+HELD_S: Final = 20.0  # the same limit while the program is blocked by backpressure; servers wait a minute
 
 
 def checked_mode(mode: str, *text_options: str | None) -> str:
-    """Return what a mode of `open` asks for: r, w, x or a; raise `InvalidArgument` for one that cannot be had."""
+    """Validate a mode of `open` and return its action: r, w, x or a. Raise `InvalidArgument` if unsupported."""
     action = mode.replace("b", "", 1).replace("t", "", 1)
     if "+" in mode:
         raise InvalidArgument(
-            f"mode {mode!r}: a file is read or written, not both at once; write_at changes parts of one"
+            f"mode {mode!r}: a file cannot be open for both reading and writing; use write_at to change part of it"
         )
     if action not in ("r", "w", "x", "a") or ("b" in mode and "t" in mode):
-        raise InvalidArgument(f"mode {mode!r} is not known; r, w, x and a are, each also with b for bytes")
+        raise InvalidArgument(f"invalid mode {mode!r}; use r, w, x or a, with b for binary")
     if "b" in mode and any(option is not None for option in text_options):
-        raise InvalidArgument(f"mode {mode!r}: bytes have no encoding and no line ends; leave the b out for text")
+        raise InvalidArgument(f"mode {mode!r}: binary mode takes no encoding, errors or newline; omit the b for text")
     return action
 
 
 class Discardable(Protocol):
-    """A binary file that stores nothing unless it is closed in good order."""
+    """A binary file that stores its data only if it is closed successfully."""
 
     mode: str
 
@@ -68,7 +68,7 @@ class Discardable(Protocol):
 
 
 class StoredWhenClosed:
-    """A file whose `with` block stores nothing when it fails."""
+    """Mixin for a file that is closed if its `with` block succeeds and discarded if the block raises."""
 
     def __exit__(self: Discardable, kind: object, *_: object) -> None:
         if kind is None:
@@ -78,13 +78,13 @@ class StoredWhenClosed:
 
 
 class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
-    """A file open for writing (`DfsClient.open`): a binary stream without seeking.
+    """A non-seekable binary file open for writing, returned by `DfsClient.open`.
 
-    The file is there, whole, when `close` returns. Nothing is stored after `discard`, a failed `with` block or a failed
-    `close`, and nothing of a file that is never closed.
+    `close` commits the data atomically. Nothing is stored after `discard`, if the `with` block raises, or if the file
+    is never closed. If `close` raises, nothing is stored unless the error has `may_have_happened` set.
     """
 
-    status: FileStatus | None = None  # after `close`: of the file as it was stored
+    status: FileStatus | None = None  # the stored file's status; set by the commit
 
     def __init__(
         self,
@@ -97,8 +97,11 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         finish: Callable[[FileStatus], FileStatus] | None = None,
         waits: bool = False,
     ) -> None:
-        """`commit` lacks only the chunks; `start`: where the file ends to which this adds; `finish`: what remains to be
-        done after the commit; `waits`: `close` leaves that to a call of `commit`."""
+        """Create a writer that uses `commit` as the template of its commit request.
+
+        `start` is the initial position, the file size when appending. `finish` runs after the commit. With `waits`,
+        `close` does not commit, and the caller must call `commit`.
+        """
         super().__init__()
         self.name = commit.path
         self.mode = mode
@@ -110,19 +113,19 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         self._position = start
         self.head = bytearray()
         self._sending: _Sending | None = None
-        self._error: BaseException | None = None  # that a `write` or `close` ended in
-        self._is_over = False  # it is the file, or never will be
+        self._error: BaseException | None = None  # the error of a failed `write` or `close`
+        self._is_over = False  # committed or discarded
         self._owner = ForkGuard()
         self._lock = threading.RLock()
 
     def write(self, data: ReadableBuffer) -> int:
-        """Take all of `data`; waits while too much is on its way. Raise what ended the sending."""
+        """Write all of `data`, blocking while the upload buffer is full. Raise any error of the background upload."""
         with memoryview(data) as given, given.cast("B") as view, self._lock:
             self._check_open()
             try:
                 self._add(view)
             except BaseException as error:
-                self._error = error  # some of it may be missing: this will never be a file
+                self._error = error  # data may be missing, so the file must never be committed
                 raise
             self._position += len(view)
             return len(view)
@@ -140,7 +143,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         return sending
 
     def tell(self) -> int:
-        """Return where the next byte goes."""
+        """Return the file offset of the next byte to be written."""
         self._check_open()
         return self._position
 
@@ -149,11 +152,11 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         return True
 
     def close(self) -> None:
-        """Make what was written the file, at once; raise when it cannot be. Again is harmless."""
+        """Commit the file atomically, unless it was opened with `commit=False`, and close it. Idempotent."""
         if self.closed:
             return
         with self._lock:
-            if not self._owner.is_here:  # it is the file of the process before the fork
+            if not self._owner.is_here:  # after a fork, only the parent may commit
                 super().close()
                 return
             try:
@@ -171,11 +174,11 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
             super().close()
 
     def commit(self) -> None:
-        """Make what was written the file, if it waits for that: it was opened so, and closed."""
+        """Commit a closed file that was opened with `commit=False`."""
         if self._error is not None:
             raise self._error
         if self._is_over:
-            raise InvalidArgument(f"{self.name!r} was stored or discarded already; open it again to write it anew")
+            raise InvalidArgument(f"{self.name!r} was already committed or discarded; open it again to rewrite it")
         if self._sending is None:
             status = self.upload.store(io.BytesIO(self.head), self._commit, self.replication)
         else:
@@ -185,12 +188,15 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
 
     @property
     def is_wanted(self) -> bool:
-        """Whether this is to be committed with others: not when the program discarded it. One that could not be written
-        is, and so keeps the others from being there."""
+        """Whether a transaction must include this file.
+
+        True unless it was committed or deliberately discarded. A file that failed is included, so that the transaction
+        fails too.
+        """
         return not self._is_over or self._error is not None
 
     def stored(self) -> tuple[NewChunk, ...]:
-        """Return the chunks of a closed file that waits for its commit; what is in none yet is `head`."""
+        """Return the uploaded chunks of a closed, uncommitted file. Data that was not uploaded is in `head`."""
         if not self.closed:
             raise InvalidArgument(f"{self.name!r} is still open; close it before it is committed")
         if self._error is not None:
@@ -198,13 +204,13 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         return () if self._sending is None else self._sending.end()
 
     def settle(self) -> None:
-        """Hear that others made this the file."""
+        """Mark the file as committed and release its buffers. Transactions call this after their commit."""
         if self._sending is not None:
             self._sending.leave(is_abandoned=False)
         self._sending, self.head, self._is_over = None, bytearray(), True
 
     def discard(self) -> None:
-        """Close, and store nothing. Harmless when it is the file already."""
+        """Close the file without storing it. Has no effect after the commit."""
         sending, self._sending, self.head, self._is_over = self._sending, None, bytearray(), True
         super().close()
         if sending is not None and self._owner.is_here:
@@ -214,32 +220,32 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         self.forget()
 
     def forget(self) -> None:
-        """Hear that nobody holds this any more."""
-        was_closed, text = self.closed, f"{self.name!r} was never closed, and nothing of it is stored"
+        """Discard the file on garbage collection, with a `RuntimeWarning` if it was never closed."""
+        was_closed, text = self.closed, f"{self.name!r} was never closed, so it was not stored"
         if not was_closed:
-            self._error = InvalidArgument(text)  # for the others of its transaction
+            self._error = InvalidArgument(text)  # makes its transaction fail
         self.discard()
         if not was_closed and self._owner.is_here:
             warnings.warn(f"{text}; open it in a `with` block", RuntimeWarning, stacklevel=2, source=self)
 
     def _check_open(self) -> None:
         if self.closed:
-            raise ValueError("the file is closed")  # as every file object says it
+            raise ValueError("the file is closed")  # ValueError, as for built-in file objects
         self._owner.check()
 
 
 class TextWriter(StoredWhenClosed, io.TextIOWrapper):
-    """Text for a `DfsWriter` and its like. A failed `with` block stores nothing, as there."""
+    """A text wrapper for a `DfsWriter` or another `Discardable`. Nothing is stored if its `with` block raises."""
 
     def __init__(self, writer: Discardable, encoding: str, errors: str | None, newline: str | None) -> None:
         self.writer = writer
-        with contextlib.suppress(OSError):  # some compressors do not tell where they are
+        with contextlib.suppress(OSError):  # some compressors do not support tell()
             writer.tell()
-            # So the base class asks for that, and puts the mark of an encoding at the start of a file only.
+            # TextIOWrapper checks the position only if seekable; it then writes a BOM only at offset 0.
             vars(writer)["seekable"] = lambda: True
         try:
             super().__init__(cast(io.BytesIO, writer), encoding, errors, newline)
-        except BaseException:  # an encoding that nobody knows
+        except BaseException:  # for example, an unknown encoding
             writer.discard()
             raise
         finally:
@@ -250,12 +256,12 @@ class TextWriter(StoredWhenClosed, io.TextIOWrapper):
         return self.writer.mode.replace("b", "")
 
     def tell(self) -> int:
-        """Return the byte where the next character goes."""
+        """Return the byte offset of the next character to be written."""
         self.flush()
         return self.writer.tell()
 
     def close(self) -> None:
-        """Write what is left, and close the file; that of the base class would do so without the text that failed."""
+        """Flush and close. If the flush fails, discard the file; the base class would commit it incomplete."""
         if not self.closed:
             try:
                 self.flush()
@@ -265,44 +271,46 @@ class TextWriter(StoredWhenClosed, io.TextIOWrapper):
         super().close()
 
     def discard(self) -> None:
-        """Close, and store nothing. Harmless after `close`."""
+        """Close the file without storing it. Has no effect after the commit."""
         self.writer.discard()
 
-    def __del__(self) -> None:  # that of the base class would close the file, and so store what there is of it
-        if not self.writer.closed:  # a closed one may wait for the end of a transaction
+    def __del__(self) -> None:  # the base class would close the file and thereby commit partial data
+        if not self.writer.closed:  # a closed file may be waiting for its transaction
             self.writer.forget()
 
 
 def _new_pieces() -> list[memoryview]:
-    """Return memory that the system has back when it is let go of: an allocator might keep a chunk's worth of it. It is
-    asked for in huge pages, because to clear small ones costs more than all else that is done with the bytes here."""
+    """Allocate buffers with mmap, so that freeing them returns the memory to the kernel.
+
+    Huge pages are requested because faulting in small pages would be the largest cost of the write path.
+    """
     memory = mmap.mmap(-1, MEMORY_SIZE, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    with contextlib.suppress(OSError, AttributeError):  # a system without them
+    with contextlib.suppress(OSError, AttributeError):  # huge pages are not supported
         memory.madvise(mmap.MADV_HUGEPAGE)
     view = memoryview(memory)
     return [view[start : start + PIECE_SIZE] for start in reversed(range(0, MEMORY_SIZE, PIECE_SIZE))]
 
 
 class _Pause(Exception):
-    """The program writes too slowly to send while it does. Never leaves this module."""
+    """The program writes too slowly for the chunk to be streamed. Internal to this module."""
 
 
 class _GrowingChunk:
-    """A chunk that is sent while it is written; the chain sees a `ChunkSource`. `changed` guards all of it."""
+    """A `ChunkSource` that is sent while the program is still writing it. `changed` guards its state."""
 
     def __init__(self, offset: int, changed: threading.Condition, cancellation: Cancellation) -> None:
         self.offset = offset  # in the file
         self.length = 0
         self.is_whole = False
         self.has_sender = False
-        self.is_held = False  # the program waits for memory, which is no pause of its own
+        self.is_held = False  # the program is blocked by backpressure, which does not count as a pause
         self.memory: list[memoryview] = []  # pieces, all full but the last
         self.stored: NewChunk | None = None
         self._changed = changed
         self._cancellation = cancellation
 
     def pieces(self) -> Iterator[memoryview]:
-        """Yield the bytes in pieces as they come; may be called again. Raise `_Pause` when none come."""
+        """Yield the pieces as they fill; may be called repeatedly. Raise `_Pause` if the program stops writing."""
         sent = 0
         while True:
             with self._changed:
@@ -324,10 +332,10 @@ class _GrowingChunk:
 
 
 class _Sending:
-    """The chunks of one file: the program's thread fills them, and each has a thread that sends it."""
+    """The streaming upload of one file. The program's thread fills chunks, and one thread per chunk sends them."""
 
     def __init__(self, upload: Upload, commit: Commit, replication: int) -> None:
-        """Raise what the commit would raise by now."""
+        """Start the upload; raise early if the commit would fail."""
         self._upload = upload
         self._path = commit.path
         self._allocator = upload.begin(commit, replication, HEAD_SIZE)
@@ -336,14 +344,14 @@ class _Sending:
         self._changed = threading.Condition()
         self._chunks: list[_GrowingChunk] = []
         self._threads: deque[threading.Thread] = deque()
-        self._free: list[memoryview] = []  # pieces to use again
-        self._left = -(-(self._chunk_size + AHEAD_SIZE) // PIECE_SIZE)  # pieces that may still be taken
-        self._room = memoryview(b"")  # what is free of the last piece
+        self._free: list[memoryview] = []  # reusable pieces
+        self._left = -(-(self._chunk_size + AHEAD_SIZE) // PIECE_SIZE)  # remaining buffer budget, in pieces
+        self._room = memoryview(b"")  # the unused part of the last piece
         self._is_slow = False
-        self._error: BaseException | None = None  # what a sender died of
+        self._error: BaseException | None = None  # the first error of a sender thread
 
     def add(self, view: memoryview) -> None:
-        """Take bytes; waits while too many are on their way. Raise what ended the sending."""
+        """Buffer data for sending, blocking while the buffer is full. Raise any error of a sender thread."""
         while view:
             if not self._room:
                 self._room = self._next_piece()
@@ -353,7 +361,7 @@ class _Sending:
             self._grow(size)
 
     def end(self) -> tuple[NewChunk, ...]:
-        """Wait until all is on disk; return the chunks."""
+        """Wait until all chunks are on disk and return them."""
         last = self._chunks[-1]
         if not last.is_whole:
             with self._changed:
@@ -370,11 +378,11 @@ class _Sending:
         return tuple(chunk.stored for chunk in self._chunks if chunk.stored is not None)
 
     def keep(self) -> None:
-        """Let the masters keep what is stored until others are committed with it."""
+        """Send keepalives for the stored chunks until the deferred commit."""
         self._allocator.keep(0, waits=True)
 
     def leave(self, *, is_abandoned: bool) -> None:
-        """Let go of everything. `is_abandoned`: what was sent will never be a file."""
+        """End the upload. With `is_abandoned`, cancel the senders and give up the stored chunks."""
         if is_abandoned:
             self._cancellation.cancel()
             with self._changed:
@@ -382,7 +390,7 @@ class _Sending:
         self._allocator.end(is_abandoned=is_abandoned)
 
     def _next_piece(self) -> memoryview:
-        """Return memory for the next bytes of the last chunk, or of a new one."""
+        """Return a buffer for the next bytes, starting a new chunk if the last one is complete."""
         if not self._chunks or self._chunks[-1].is_whole:
             check_count(len(self._chunks) + 1, self._chunk_size, self._path)
             offset = len(self._chunks) * self._chunk_size
@@ -400,10 +408,10 @@ class _Sending:
         return piece[: self._chunk_size - chunk.length]
 
     def _grow(self, size: int) -> None:
-        """Count new bytes of the last chunk; at the end of a piece its sender hears of them, or is started."""
+        """Add `size` bytes to the last chunk. When a piece is full, wake the chunk's sender or start one."""
         chunk = self._chunks[-1]
         if self._room:
-            chunk.length += size  # nobody looks before the piece is full
+            chunk.length += size  # no lock: the sender waits until the piece is full
             return
         with self._changed:
             chunk.length += size
@@ -418,14 +426,14 @@ class _Sending:
             self._threads.append(begin(thread))
 
     def _check(self) -> None:
-        """Raise what ended the sending: another thread may have discarded the file, and then chunks are missing."""
+        """Raise a sender's error, or `ValueError` if another thread discarded the file, leaving chunks missing."""
         if self._error is not None:
             raise self._error
         if self._cancellation.is_cancelled:
             raise ValueError("the file is closed")
 
     def _send(self, chunk: _GrowingChunk) -> None:
-        """Store a chunk: the root of a thread."""
+        """Store a chunk and record any error (thread entry point)."""
         try:
             self._store(chunk)
         except CancelledTransfer:
@@ -440,7 +448,7 @@ class _Sending:
             stored = self._store_once(chunk)
         except _Pause:
             self._is_slow = True
-            self._allocator.keep(KEPT_SIZE)  # this may last
+            self._allocator.keep(KEPT_SIZE)  # the pause may be long, so start keepalives
             with self._changed:
                 self._changed.wait_for(lambda: chunk.is_whole or self._cancellation.is_cancelled)
             stored = self._store_once(chunk)

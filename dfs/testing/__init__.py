@@ -1,1 +1,1 @@
-"""What tests of programs on dfs need: a client without a cluster, a cluster to break, and a clock to turn by hand."""
+"""Helpers for testing programs that use dfs: a disposable cluster, an in-memory client and a fake clock."""

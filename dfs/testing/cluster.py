@@ -1,4 +1,4 @@
-"""A real cluster on loopback for tests: own ports, own secret, own folder, and nothing left behind."""
+"""A disposable cluster of real processes on loopback, with its own ports, secret and directory."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ from dfs.local.ports import cluster_ini
 from dfs.net.parts import MasterStatus
 from dfs.testing.replicas import StoredReplica, stored_in
 
-WAIT_S = 60.0  # patience on a busy test machine; nothing waits that long on a good day
+WAIT_S = 60.0  # default timeout; generous, for busy test machines
 
 
 class ClusterUnderTest:
-    """A running cluster in `folder`/cluster (or a temporary folder); a context manager that starts and ends it.
+    """A test cluster in `folder`/cluster, or in a temporary directory. A `with` block starts and stops it.
 
-    `settings` are keys of [cluster]: {"dead_after": "2 s"}. Masters are m1, m2, …, chunk servers c1, c2, …
-    `hosts` and `launchers` say where nodes listen and what starts them, when that is not this machine's loopback.
+    `settings` holds keys of the [cluster] section, such as {"dead_after": "2 s"}. Masters are named m1, m2, … and chunk
+    servers c1, c2, … To run nodes elsewhere than on loopback, pass their addresses in `hosts` and command prefixes that
+    start them in `launchers`.
     """
 
     def __init__(
@@ -70,11 +71,11 @@ class ClusterUnderTest:
         self.close()
 
     def names(self) -> tuple[str, ...]:
-        """All nodes, masters first."""
+        """Return the names of all nodes, masters first."""
         return self.local.names
 
     def up(self, wait_s: float = WAIT_S) -> None:
-        """Start what does not run and wait until all is healthy."""
+        """Start all stopped nodes and wait until the cluster is healthy."""
         self.local.up(wait_s)
 
     def client(
@@ -99,12 +100,12 @@ class ClusterUnderTest:
     def run_cli(
         self, *arguments: str, stdin: bytes = b"", timeout_s: float = 100
     ) -> subprocess.CompletedProcess[bytes]:
-        """Run `dfs` with these arguments as a user of this cluster would; never raises for its exit code."""
+        """Run the `dfs` command against this cluster and capture its output. A nonzero exit code does not raise."""
         environ = {
             **os.environ,
             "DFS_CONFIG": str(self.config_path),
             "DFS_SETTINGS": str(self.folder / "metadata.json"),
-            "PYTHONFAULTHANDLER": "1",  # a crash of an extension module tells where
+            "PYTHONFAULTHANDLER": "1",  # print a traceback if an extension module crashes
         }
         command = [sys.executable, "-P", "-m", "dfs", *arguments]
         return subprocess.run(  # noqa: S603 - the caller is a test
@@ -116,7 +117,7 @@ class ClusterUnderTest:
         return self.local.log_path(name).read_text(encoding="utf-8", errors="replace")
 
     def replicas(self, name: str) -> list[StoredReplica]:
-        """Return the replicas that lie on the disks of a chunk server, oldest first."""
+        """Return the replicas on a chunk server's disks, oldest first within each disk."""
         folders = self.config.chunk_server(name).data_dirs
         return [replica for folder in folders for replica in stored_in(folder)]
 
@@ -125,11 +126,11 @@ class ClusterUnderTest:
         self.local.start(name)
 
     def stop(self, name: str) -> None:
-        """Stop one node in good order."""
+        """Stop one node gracefully."""
         self.local.stop(name)
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
-        """Signal one node (SIGSTOP and SIGCONT pause and resume it) and, if that ends it, wait for its end."""
+        """Send a signal to a node and, if it is fatal, wait for the exit. SIGSTOP and SIGCONT pause and resume."""
         self.local.kill(name, number)
 
     def restart(self, name: str, *, wait_s: float = WAIT_S) -> None:
@@ -140,11 +141,11 @@ class ClusterUnderTest:
         self.wait_healthy(wait_s)
 
     def wait_healthy(self, wait_s: float = WAIT_S) -> None:
-        """Wait until all nodes that shall run agree on a leader, and it hears all chunk servers."""
+        """Wait until the nodes that should be running agree on a leader that sees all running chunk servers."""
         self.local.wait_healthy(Deadline.after(wait_s))
 
     def leader(self, wait_s: float = WAIT_S) -> str:
-        """Return the name of the master that says itself that it leads, waiting for one."""
+        """Wait until exactly one master reports that it is the leader, and return its name."""
         found: list[str] = []
 
         def is_led() -> bool:
@@ -153,13 +154,13 @@ class ClusterUnderTest:
             found[:] = [status.name for status in statuses if status.role == "leader"]
             return len(found) == 1
 
-        wait_until(is_led, wait_s, "one master leads")
+        wait_until(is_led, wait_s, "exactly one master is the leader")
         return found[0]
 
     def close(self) -> None:
-        """End every node and remove every file."""
+        """Kill all nodes, and remove the directory if it is a temporary one."""
         for name in self.local.names:
-            with contextlib.suppress(DfsError):  # most often: it does not run
+            with contextlib.suppress(DfsError):  # usually because the node is not running
                 self.local.kill(name)
         if self._owned is not None:
             shutil.rmtree(self._owned, ignore_errors=True)
@@ -171,7 +172,7 @@ class ClusterUnderTest:
 
 
 def copy_living(source: Path, target: Path) -> None:
-    """Copy a data directory whose server runs: what goes meanwhile is not copied."""
+    """Copy the data directory of a running server, skipping files that are deleted during the copy."""
 
     def copied(path: str, to: str) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -181,9 +182,9 @@ def copy_living(source: Path, target: Path) -> None:
 
 
 def wait_until(condition: Callable[[], bool], wait_s: float, what: str, *, interval_s: float = 0.05) -> None:
-    """Return as soon as `condition()` holds; raise `DeadlineExceeded` naming `what` when it does not in time."""
+    """Poll until `condition()` is true; after `wait_s`, raise `DeadlineExceeded` with the description `what`."""
     deadline = Deadline.after(wait_s)
     while not condition():
         if deadline.has_passed:
-            raise DeadlineExceeded(f"it did not come true within {wait_s:g} s that {what}")
+            raise DeadlineExceeded(f"timed out after {wait_s:g} s waiting until {what}")
         time.sleep(interval_s)

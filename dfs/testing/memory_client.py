@@ -1,6 +1,6 @@
-"""A `DfsClient` that keeps everything in a dict, for tests of front ends.
+"""An in-memory fake of `DfsClient` for unit tests.
 
-There is no concurrency to see, and no failure that a test did not ask for.
+It implements a subset of the API, and fails only where the real client would or a test injects an error.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ from dfs.net.parts import (
 from dfs.testing.memory_inspection import MemoryInspection
 from dfs.testing.memory_packing import MemoryPacking
 
-START_MS = 1_700_000_000_000  # the first moment of a memory client's time; each change is a second later
+START_MS = 1_700_000_000_000  # initial value of the fake clock; each change advances it by a second
 TRASH_KEEP_MS = 3 * 86_400_000
-PIECE_SIZE = 64 * 1024  # bytes of one piece that `read` yields: small, so that tests see several
+PIECE_SIZE = 64 * 1024  # bytes per piece from `read`; small, so that tests get several pieces
 
 
 @dataclass(slots=True)
@@ -68,7 +68,7 @@ class _Trashed:
 
 
 def healthy_status(space: SpaceStatus) -> GetClusterStatusReply:
-    """Return a leader's view with four servers alive."""
+    """Return a cluster status with four live chunk servers."""
     servers = tuple(
         ServerStatus(
             ServerInfo(bytes([number]) * 16, f"c{number}", f"127.0.0.1:742{number}", f"r{number % 2}", is_alive=True),  # type: ignore[arg-type]
@@ -85,7 +85,7 @@ def healthy_status(space: SpaceStatus) -> GetClusterStatusReply:
 
 
 class MemoryQuotas:
-    """The quotas of a memory client: there are none."""
+    """A fake of `DfsClient.quotas` that reports no quotas."""
 
     def effective(self, path: str) -> Iterator[QuotaStatus]:
         paths.normalise(path)
@@ -93,7 +93,11 @@ class MemoryQuotas:
 
 
 class MemoryClient(MemoryPacking):
-    """`faults` maps a path to the error that any call about it ends in; `down` is the error of every call."""
+    """An in-memory fake of `DfsClient`.
+
+    To inject errors, map a path to an error in `faults`, or set `down` to fail all file operations. `calls` logs the
+    operations. Local files must be given as `Path` objects, and content as binary streams.
+    """
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {"/": Node(None, START_MS, 1)}
@@ -116,17 +120,17 @@ class MemoryClient(MemoryPacking):
     def close(self) -> None:
         self.calls.append("close")
 
-    # --- looking ------------------------------------------------------------------------------------
+    # --- metadata reads -----------------------------------------------------------------------------
 
     def stat(self, path: str) -> FileStatus:
         path = paths.normalise(path)
         with self._lock:
             return self._status(path, self._node("stat", path))
 
-    lstat = stat  # there are no links
+    lstat = stat  # symbolic links are not supported
 
     def listxattr(self, path: str = "/") -> builtins.list[str]:
-        """Return no name: there are no extended attributes."""
+        """Return an empty list; extended attributes are not supported."""
         self.stat(path)
         return []
 
@@ -148,8 +152,8 @@ class MemoryClient(MemoryPacking):
             yield _renamed(entry, paths.basename(entry.path))
 
     def list_directories(self, path: str, start: str = "") -> ListDirectoriesReply:
-        """Be like a cluster of an earlier release, which cannot do this."""
-        raise Unsupported(f"a client in memory lists one directory at a time: {path!r}, {start!r}")
+        """Raise `Unsupported`, like a master that is too old for this request."""
+        raise Unsupported(f"MemoryClient does not support list_directories: {path!r}, {start!r}")
 
     def walk(self, path: str) -> Iterator[tuple[str, FileStatus]]:
         path = paths.normalise(path)
@@ -159,7 +163,7 @@ class MemoryClient(MemoryPacking):
             if entry.kind is Kind.DIRECTORY:
                 yield from self.walk(full)
 
-    # --- changing names -------------------------------------------------------------------------------
+    # --- namespace changes ----------------------------------------------------------------------------
 
     def make_directory(self, path: str, *, parents: bool = False) -> FileStatus:
         path = paths.normalise(path)
@@ -232,7 +236,7 @@ class MemoryClient(MemoryPacking):
         path = paths.normalise(path)
         with self._lock:
             if self._node("set_replication", path).content is None and not recursive:
-                raise IsADirectory(f"{path!r} is a directory; its files are set recursively only")
+                raise IsADirectory(f"{path!r} is a directory; use recursive=True to change its files")
             files = [self.nodes[key] for key in self._below(path) if self.nodes[key].content is not None]
             for node in files:
                 node.replication = replication
@@ -249,7 +253,7 @@ class MemoryClient(MemoryPacking):
         parents: bool = False,
         replication: int | None = None,
         mtime_ms: int = 0,
-        attributes: NewAttributes | None = None,  # noqa: ARG002 - it keeps none
+        attributes: NewAttributes | None = None,  # noqa: ARG002 - attributes are not stored
         progress: Callable[[int], None] | None = None,
     ) -> FileStatus:
         path = paths.normalise(path)
@@ -350,7 +354,7 @@ class MemoryClient(MemoryPacking):
             content = self._node("follow", paths.normalise(path)).content
             assert content is not None, "only files are followed"
             if len(content) < offset:
-                raise Conflict(f"{path!r} has {len(content)} bytes, less than the {offset} that were read already")
+                raise Conflict(f"{path!r} has {len(content)} bytes, fewer than the {offset} already read")
             if offset < len(content):
                 yield content[offset:]
                 offset = len(content)
@@ -412,7 +416,7 @@ class MemoryClient(MemoryPacking):
     def _servers(self) -> tuple[ServerInfo, ...]:
         return tuple(server.info for server in self.cluster_status().servers)
 
-    # --- inside -----------------------------------------------------------------------------------------------
+    # --- internal ---------------------------------------------------------------------------------------------
 
     def _check(self, call: str, path: str) -> None:
         self.calls.append(f"{call} {path}")
@@ -447,7 +451,7 @@ class MemoryClient(MemoryPacking):
         self._node(call, source)
         self._check(call, target)
         if target.startswith(source + "/"):
-            raise InvalidArgument(f"{source!r} cannot go into itself")
+            raise InvalidArgument(f"cannot move or copy {source!r} into itself")
         if source == target:
             return
         self._check_parent(target)
@@ -497,7 +501,7 @@ def _read_all(source: Path | BinaryIO, progress: Callable[[int], None] | None) -
 
 
 class MemoryAppender:
-    """Appends records to a file of a `MemoryClient`; each is there at once."""
+    """Appends records to a file of a `MemoryClient`, synchronously."""
 
     def __init__(self, client: MemoryClient, path: str, identity: bytes) -> None:
         self.path = path
@@ -516,4 +520,4 @@ class MemoryAppender:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Nothing waits."""
+        """Do nothing: there are no pending records."""

@@ -1,4 +1,4 @@
-"""The `DfsClient.inspection` of a `MemoryClient`: pages and reports as a test wants them."""
+"""A fake of `DfsClient.inspection` for `MemoryClient`, with results that tests can configure."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ RULES = HealingRules(1.0, 10.0, 60.0, 600.0, 3 * 86_400.0)
 
 
 def handle_of(path: str) -> ChunkHandle:
-    """Return the handle of the one chunk that a memory client's file has."""
+    """Return the handle of the single chunk of a `MemoryClient` file."""
     return ChunkHandle(blake2b(path.encode(), digest_size=16).digest())
 
 
 @dataclass(slots=True)
 class MemoryInspection:
-    """`files` gives (path, content, replication) of all files; every one has one chunk on c1, c2 and c3.
+    """Reports each non-empty file as one chunk on c1, c2 and c3. `files` yields (path, content, replication).
 
-    `replicas` overrides the servers of a path by number; `findings` are what a verification finds, by path and name.
+    `replicas` overrides a path's servers, by number. `found` sets verification results by (path, server name).
     """
 
     files: Callable[[], Iterable[tuple[str, bytes, int]]]
@@ -37,8 +37,8 @@ class MemoryInspection:
     answers: Mapping[str, NodeAnswer | DfsError] = field(default_factory=dict)
     reply: GetReportReply = field(default_factory=lambda: GetReportReply(NOW_MS, 600.0, RULES, ()))
     page_size: int = 2
-    broken: DfsError | None = None  # how a survey ends after its first page
-    failure: DfsError | None = None  # what a report ends in
+    broken: DfsError | None = None  # raised by `survey` after its first page
+    failure: DfsError | None = None  # raised by `report`
 
     def survey(
         self, path: str, *, with_tokens: bool = False, with_tails: bool = False, page_size: int = 0
@@ -87,7 +87,7 @@ class MemoryInspection:
         return self.reply
 
     def ping(self, addresses: Iterable[str], _timeout_s: float) -> list[NodeAnswer]:
-        """Answer for the addresses that a test named; the others are silent."""
+        """Return the configured `answers`; all other addresses fail with `ConnectionFailed`."""
         silent = ConnectionFailed("nobody listens there")
         return [_answer(address, self.answers.get(address, silent)) for address in addresses]
 

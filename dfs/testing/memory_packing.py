@@ -1,4 +1,4 @@
-"""The calls for many small files of the memory client."""
+"""The batch operations of `MemoryClient`."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from dfs.errors import DfsError, IsADirectory
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import FileStatus, Kind, LocatedFile, NewExtent
 
-PAGE = 3  # entries of a page: few, so that tests see several
+PAGE = 3  # entries per page; few, so that tests get several pages
 
 
 class MemoryPacking:
-    """Part of `MemoryClient`."""
+    """Mixin that adds `put_many`, `get_many`, `locate_many` and `repack` to `MemoryClient`."""
 
     put: Callable[..., FileStatus]
     get: Callable[..., FileStatus]
     stat: Callable[[str], FileStatus]
     walk: Callable[[str], Iterator[tuple[str, FileStatus]]]
 
-    repacked = RepackReport(0, 0, 0, 0)  # what the next repack is to report
+    repacked = RepackReport(0, 0, 0, 0)  # the result that `repack` returns
 
     def repack(self, path: str) -> RepackReport:
         self.stat(path)

@@ -1,4 +1,4 @@
-"""What tests do to the replicas of a store: put them in, read them out, damage their files."""
+"""Test helpers that write, read and corrupt the replicas in a chunk store."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from dfs.chunk.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, Vol
 from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.ids import ChunkHandle, id_text, new_chunk_handle
 
-DATA: Final = bytes(range(256)) * 700  # two blocks and a rest
+DATA: Final = bytes(range(256)) * 700  # two full blocks and a partial one
 PIECE_SIZE: Final = 1024 * 1024  # bytes written at a time; whole blocks
 SMALL_VOLUME: Final = 8 * 1024  # bytes: a few records fill one
 
 
 def roomy(_path: Path) -> Space:
-    """The space of a disk that never fills."""
+    """Report a disk with constant free space."""
     return Space(10**9, 10**9)
 
 
@@ -67,13 +67,13 @@ def content(store: ChunkStore, handle: ChunkHandle) -> bytes:
 
 
 def path_of(disk: Path, handle: ChunkHandle) -> Path:
-    """Return where a data directory keeps the file of a replica."""
+    """Return the path of a replica's file in a data directory."""
     return disk / "chunks" / id_text(handle)[:2] / id_text(handle)
 
 
 @dataclass(frozen=True, slots=True)
 class StoredReplica:
-    """Where the bytes [`start`, +`length`) of a replica lie on disk: in a file of their own or in a volume."""
+    """The location of a replica's data on disk: `length` bytes at `start` in a replica file or a volume."""
 
     handle: ChunkHandle
     path: Path
@@ -87,12 +87,12 @@ class StoredReplica:
             return os.pread(file.fileno(), self.length, self.start)
 
     def damage(self, at: float = 0.0) -> None:
-        """Flip one bit of the data, `at` of [0, 1) of its length, behind the store's back."""
+        """Flip one bit on disk, at the fraction `at` (0 <= at < 1) of the replica's length."""
         flip(self.path, self.start + int(at * self.length))
 
 
 def stored_in(disk: Path) -> list[StoredReplica]:
-    """Return what a data directory holds, oldest first. What goes meanwhile may be named or not."""
+    """Return the replicas in a data directory, oldest first. Concurrently deleted ones may be included."""
     found = []
     for path in (disk / "chunks").glob("??/*"):
         with contextlib.suppress(FileNotFoundError):
@@ -118,7 +118,7 @@ def stored_in(disk: Path) -> list[StoredReplica]:
 
 
 def flip(path: Path, offset: int) -> None:
-    """Flip one bit of a file behind the store's back."""
+    """Flip one bit of a file directly on disk."""
     with path.open("r+b") as file:
         file.seek(offset)
         byte = file.read(1)[0]

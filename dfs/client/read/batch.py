@@ -1,4 +1,4 @@
-"""Many files that a program names, into memory or local ones: located by the hundred, small ones read in long runs."""
+"""Read a list of files into memory or to local files, batching the lookups and coalescing reads of small files."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from dfs.log import get_logger
 from dfs.net.messages import LOCATE_FILES_MAX, LocateManyReply
 from dfs.net.parts import LocatedFile
 
-PATHS_SIZE_MAX: Final = 256 * 1024  # characters of all paths in one question
-HELD_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes of contents that are read before the first of them is taken
+PATHS_SIZE_MAX: Final = 256 * 1024  # total characters of the paths in one request
+HELD_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes of content buffered before the first result is yielded
 READS_AT_ONCE: Final = 4
 NOBODY: Final = frozenset[ServerId]()
 
@@ -40,13 +40,13 @@ log = get_logger(__name__)
 
 
 def located_pages(locate: Locate, paths: Iterable[str]) -> Iterator[tuple[list[str], LocateManyReply]]:
-    """Yield some paths at a time with a page that tells of those where something is."""
+    """Yield batches of paths, each with a page that locates those that exist."""
     for batch in _batches(paths):
         left = batch
         while left:
             try:
                 page = locate(left)
-            except Unsupported:  # a master of an earlier release: the page tells nothing
+            except Unsupported:  # the master is too old for LocateFiles; each file is then read individually
                 page = LocateManyReply((), (), (), has_more=False)
             count = len(left)
             if page.has_more:
@@ -58,14 +58,14 @@ def located_pages(locate: Locate, paths: Iterable[str]) -> Iterator[tuple[list[s
 
 @dataclass(frozen=True, slots=True)
 class ManyReader:
-    """`locate` asks the masters for some paths; `read_alone` reads one file and raises what is wrong with it."""
+    """Reads many files into memory. `locate` looks up a batch of paths; `read_alone` reads one file or raises."""
 
     reader: ReplicaReader
     locate: Locate
     read_alone: Callable[[str], bytes]
 
     def run(self, paths: Iterable[str]) -> Iterator[tuple[str, Content]]:
-        """Yield each path, in order, with its content or with the error that there was."""
+        """Yield (path, content or error) for each path, in order."""
         silent = SilentServers()
         for named, page in located_pages(self.locate, paths):
             told = {file.path: file for file in page.files}
@@ -119,19 +119,19 @@ class ManyReader:
 
 
 def _holders(page: LocateManyReply) -> dict[str, frozenset[ServerId]]:
-    """Return who has each file that is in one chunk; of others nobody can say whose silence an error tells of."""
+    """Return the servers of each single-extent file. For other files, a timeout cannot be attributed to servers."""
     holders = holders_of(page)
     return {file.path: holders[file.extents[0].chunk] for file in page.files if len(file.extents) == 1}
 
 
 def _part(data: memoryview, file: LocatedFile, start: int) -> bytes:
-    """Return a file's content out of the run that begins with chunk byte `start`."""
+    """Return a file's content from the data of a run that starts at chunk offset `start`."""
     offset = file.extents[0].offset - start
     return bytes(data[offset : offset + file.size])
 
 
 def _batches(paths: Iterable[str]) -> Iterator[list[str]]:
-    """Yield as many paths at a time as one question may name."""
+    """Split the paths into batches that fit in one request."""
     batch: list[str] = []
     size = 0
     for path in paths:
@@ -145,7 +145,7 @@ def _batches(paths: Iterable[str]) -> Iterator[list[str]]:
 
 
 def _slices(paths: Sequence[str], told: dict[str, LocatedFile]) -> Iterator[list[str]]:
-    """Yield the paths in runs whose contents may be held at a time."""
+    """Split the paths into groups whose content fits in `HELD_SIZE_MAX`; a larger file forms its own group."""
     some: list[str] = []
     size = 0
     for path in paths:
@@ -161,7 +161,7 @@ def _slices(paths: Sequence[str], told: dict[str, LocatedFile]) -> Iterator[list
 
 @dataclass(frozen=True, slots=True)
 class ManyFetcher:
-    """Brings files to their places in `local`; those that are not small come by `get`, one after the other."""
+    """Downloads files to the paths in `local`. Files that are not packable are downloaded sequentially with `get`."""
 
     reader: ReplicaReader
     locate: Locate
@@ -170,11 +170,11 @@ class ManyFetcher:
     fetched: Callable[[str, Path], None] | None
     errors: list[DfsError] = field(default_factory=list)
     alone: SimpleQueue[str] = field(default_factory=SimpleQueue)
-    holders: dict[str, frozenset[ServerId]] = field(default_factory=dict)  # of those in one chunk
+    holders: dict[str, frozenset[ServerId]] = field(default_factory=dict)  # single-extent files only
     silent: SilentServers = field(default_factory=SilentServers)
 
     def run(self, *, overwrite: bool) -> None:
-        """Fetch all; raise the first error when all others are there."""
+        """Download all files; raise the first error after the others are done."""
         events = UnpackEvents(
             fetched=lambda item: self._tell(item.path),
             failed=lambda _, error: self.errors.append(error),
@@ -203,7 +203,7 @@ class ManyFetcher:
                 with self.silent.heeded(path, self.holders.get(path, NOBODY)):
                     self.get(path, target)
             except IsADirectory as error:
-                if error.filename == str(target):  # the local one: no file can be there
+                if error.filename == str(target):  # the local target is the directory, not the source
                     raise
                 target.mkdir(exist_ok=True)
         except DfsError as error:

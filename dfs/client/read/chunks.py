@@ -1,10 +1,9 @@
-"""Get the bytes of a chunk from whichever replica gives them right, and soon: the nearest good one is asked first, and
-another one, too, when it is slow.
+"""Read a chunk from the nearest healthy replica, with failover and hedged reads.
 
-There is no limit on the whole time of a read: it may go on as long as it makes progress.
+A read has no overall deadline; it fails only when it stops making progress.
 
-Second requests follow Dean and Barroso, The Tail at Scale (CACM 2013): wait for a high quantile of the usual time, then
-ask another replica. Their budget keeps a cluster that is slow as a whole from being asked twice for everything.
+Hedging follows Dean and Barroso, The Tail at Scale (CACM 2013): wait for a high quantile of recent latencies, then send
+the request to a second replica. A budget keeps hedging from doubling the load on a cluster that is slow overall.
 """
 
 from __future__ import annotations
@@ -35,30 +34,33 @@ from dfs.net.messages import ReadChunk, ReadRanges, ReadRangesReply, VerifyRepli
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.sockets import OWN_ADDRESS_AGE_S, is_own_address
 
-READ_STALL_S = 5.0  # a replica that gives nothing for so long is left for another one; doubles when all are slow
+READ_STALL_S = 5.0  # fail over after this long without data; doubles after each round in which all replicas fail
 READ_STALL_GROWTH_MAX = 8
-FIRST_AGE_S: Final = 1.0  # for so long the first server to ask for a chunk is remembered
-READ_TIME_S = 600.0  # told to the server as our patience with a whole read; ours is the stall limit
-AHEAD_TIME_S = 30.0  # the same for what is read ahead: whoever reads on later asks again
-VERIFY_TIMEOUT_S = 5.0  # for a suspected replica to check itself; it goes on alone after that
-QUANTILE: Final = 0.95  # of the recent times; who takes longer is called slow
-SAMPLES_MAX: Final = 200  # recent times kept for each size of reads
-SAMPLES_MIN: Final = 20  # below that nothing is known yet
-REVIEW_EVERY: Final = 16  # times after which the quantile is taken anew
-PATIENCE_MIN_S: Final = 0.02  # less is the noise of a busy machine
-PATIENCE_FIRST_S: Final = 0.5  # while nothing is known
-PATIENCE_FACTOR: Final = 2.0  # over the quantile
-SHARE_MAX: Final = 0.05  # second requests for each first one, in the long run
-BURST_MAX: Final = 4.0  # second requests that may come at once
-SIZE_CLASSES: Final = (64 * 1024, 1024 * 1024)  # bytes; reads up to the first, up to the second, larger ones
+FIRST_AGE_S: Final = 1.0  # how long the preferred replica of an extent is cached
+READ_TIME_S = 600.0  # the deadline sent to the server for a whole read; the client uses the stall timeout
+AHEAD_TIME_S = 30.0  # the same for readahead; a reader that resumes later sends a new request
+VERIFY_TIMEOUT_S = 5.0  # for a server to verify a suspect replica; it continues after the client stops waiting
+QUANTILE: Final = 0.95  # of recent first-byte latencies
+SAMPLES_MAX: Final = 200  # latencies kept for each size class
+SAMPLES_MIN: Final = 20  # samples needed before the quantile is used
+REVIEW_EVERY: Final = 16  # the quantile is recomputed after this many samples
+PATIENCE_MIN_S: Final = 0.02  # minimum hedge delay; shorter delays are scheduling noise
+PATIENCE_FIRST_S: Final = 0.5  # initial and maximum hedge delay
+PATIENCE_FACTOR: Final = 2.0  # hedge delay as a multiple of the quantile
+SHARE_MAX: Final = 0.05  # long-run ratio of hedged requests to reads
+BURST_MAX: Final = 4.0  # hedged requests allowed in a burst
+SIZE_CLASSES: Final = (64 * 1024, 1024 * 1024)  # upper bounds in bytes; larger reads form a third class
 
 log = get_logger(__name__)
 
 
 @dataclass(slots=True)
 class ReadCounts:
-    """How reads were served: wholly by an open file of this machine, over the network, and of those by a second request
-    (`hedged`: sent, `hedges_won`: answered first)."""
+    """Counters of chunk reads.
+
+    `local` reads were served entirely from a replica file on this machine, and `remote` reads over the network.
+    `hedged` counts requests sent to a second replica, and `hedges_won` those that replied first.
+    """
 
     local: int = 0
     remote: int = 0
@@ -67,7 +69,7 @@ class ReadCounts:
 
 
 class ReplicaReader:
-    """Thread-safe; shared by all reads of a client, so that they learn of bad and slow servers from each other."""
+    """Reads chunks from replicas. Thread-safe; all reads of a client share it and its record of server health."""
 
     def __init__(
         self,
@@ -79,24 +81,25 @@ class ReplicaReader:
         rack: str = "",
         is_hedged: bool = True,
     ) -> None:
-        """`rack`: where this client is ("": not known); `is_hedged`: whether slow replicas get a rival."""
+        """Create a reader. `rack` is the client's rack ("" if unknown); `is_hedged` enables hedged reads."""
         self._pool = pool
         self._health = health
         self._local = local
         self._timeout_s = timeout_s
         self._rack = rack
         self._hedging = Hedging() if is_hedged else None
-        self._distances: dict[str, int] = {}  # by address, for a while
+        self._distances: dict[str, int] = {}  # cache by address
         self._distances_until_s = 0.0
         self._lock = threading.Lock()
         self._owner = ForkGuard()
         self.counts = ReadCounts()
-        self.ahead: WeakSet[object] = WeakSet()  # those that ask for bytes ahead of their programs
+        self.ahead: WeakSet[object] = WeakSet()  # active `ReadAhead` objects, which share a memory budget
 
     def read(self, reading: ChunkRead, *, relocate: Relocate, path: str) -> None:
-        """Bring all bytes of a reading, verified, from any replica.
+        """Complete `reading` from any replica, verifying checksums.
 
-        When all fail, `relocate` asks the masters for present places and tokens, until nothing was got for the timeout.
+        If all replicas fail, fetch current locations and tokens with `relocate` and retry, until there has been no
+        progress for the timeout.
         """
         self._owner.check()
         try:
@@ -124,7 +127,7 @@ class ReplicaReader:
             rounds += 1
             time.sleep(min(backoff_s(rounds, draw()), reading.deadline.remaining_s()))
             reading.cancellation.check()
-            if reading.deadline.has_passed:  # before, or while we slept
+            if reading.deadline.has_passed:  # before or during the backoff
                 raise _unreadable(reading, path)
             try:
                 reading.extent, reading.replicas = relocate(reading.plan, reading.deadline)
@@ -133,14 +136,14 @@ class ReplicaReader:
                 raise _unreadable(reading, path) from None
 
     def stall_s(self, rounds: int = 0) -> float:
-        """Return how long a replica may give nothing, when all were asked `rounds` times in vain."""
+        """Return the stall timeout for one replica after `rounds` rounds in which all replicas failed."""
         return patience_s(READ_STALL_S * min(2**rounds, READ_STALL_GROWTH_MAX), self._timeout_s)
 
     def read_range(self, located: Located, offset: int, view: memoryview, *, relocate: Relocate, path: str) -> None:
-        """Fill `view` with chunk bytes from `offset` on; otherwise as `read`.
+        """Fill `view` with the chunk's bytes at `offset`, with the same guarantees as `read`.
 
-        Goes the short way of nearly all small reads: ask the first server over an idle connection, and take the bytes
-        if they come soon and are right. All else is left to `read`, which goes on with what was asked.
+        This is the fast path for small reads: one request to the preferred replica over an idle connection. If the
+        reply is late or invalid, `read` takes over the outstanding request.
         """
         self._owner.check()
         extent, now_s, asked = located.extent, time.monotonic(), None
@@ -165,7 +168,7 @@ class ReplicaReader:
                 deadline = Deadline(now_s + wait_s + self.stall_s())
                 reply = channel.ask(request, ReadRangesReply, deadline, wait_s=wait_s, payload=view)
                 if reply is not None:
-                    if hedging is not None:  # all bytes are here, not the first one only: they are few
+                    if hedging is not None:  # for a small read, the total latency approximates the first-byte latency
                         hedging.answered(len(view), time.monotonic() - now_s)
                     check_range(extent, server.address, offset, view, reply)
                     self._pool.give(server.address, channel, bulk=True)
@@ -181,8 +184,11 @@ class ReplicaReader:
         self.read(reading, relocate=located.noting(relocate), path=path)
 
     def ask(self, located: Located, start: int, length: int) -> Asked | None:
-        """Ask the first server of an extent for blocks of its chunk, which the caller receives. None: that is left to
-        `read`, because they are in memory here, or nobody can be asked."""
+        """Request blocks from an extent's preferred replica; the caller receives the reply.
+
+        Return None if the caller should use `read`: the data is inline, a hole or in the local page cache, or the
+        request could not be sent.
+        """
         self._owner.check()
         extent, now_s = located.extent, time.monotonic()
         order = self._order(located.replicas, now_s, located.index)
@@ -203,30 +209,30 @@ class ReplicaReader:
         return Asked(server, channel, now_s)
 
     def answered(self, asked: Asked) -> None:
-        """Hear that all that somebody was asked for has come."""
+        """Return the channel of a completed request to the pool and count the read."""
         self._pool.give(asked.server.address, asked.channel, bulk=True)
         self.count(remote=1)
 
     def stalled(self, server: ServerInfo) -> None:
-        """Hear that a server stopped in the midst of an answer: others are read from first for a while."""
+        """Record that a server stalled during a reply, which deprioritizes it temporarily."""
         self._health.slowed(server, time.monotonic())
 
     def patience_s(self, size: int) -> float:
-        """Return how long the first byte of an answer usually takes at most."""
+        """Return how long to wait for the first byte of a reply before it counts as late."""
         return PATIENCE_FIRST_S if self._hedging is None else self._hedging.patience_s(size)
 
     def _has_in_memory(self, server: ServerInfo, extent: LocatedExtent, start: int) -> bool:
-        """Whether a block is in memory here: those behind it may be, too."""
+        """Return whether the block at `start` is in the local page cache, which suggests that later ones are too."""
         replica = None if self._distance(server) else self._local.find(server, extent)
         try:
             return replica is not None and replica.read(
                 start, memoryview(bytearray(min(BLOCK_SIZE, extent.chunk_length - start)))
             )
         except errors.ChunkCorrupt:
-            return True  # `read` meets the same, and reports it
+            return True  # `read` will hit the same error and report it
 
     def at_hand(self, extent: LocatedExtent, replicas: Sequence[ServerInfo]) -> LocalReplica | None:
-        """Return an open replica of this machine at a server that did not fail lately, None when there is none."""
+        """Return an open local replica from a server that has not failed recently, or None."""
         self._owner.check()
         bad = self._health.bad(time.monotonic())
         for server in replicas:
@@ -237,14 +243,14 @@ class ReplicaReader:
         return None
 
     def refute(self, extent: LocatedExtent, replica: LocalReplica) -> None:
-        """Forget a replica from `at_hand` that had wrong bytes, and make its server check it."""
+        """Drop a local replica that failed verification, and ask its server to verify it."""
         self._local.drop(replica.server, extent)
         self._report_replica(replica.server, extent)
 
     def _read_round(self, reading: ChunkRead) -> bool:
-        """Ask each replica once, until all is read; return whether asking again later may help.
+        """Try each replica until the read completes; return whether a later retry may succeed.
 
-        One that was overtaken by another that then failed has not failed itself: it is asked once more, at the end.
+        A replica that lost to a hedged request that then failed is tried once more at the end.
         """
         may_get_better = not reading.replicas
         order = self._order(reading.replicas, time.monotonic(), reading.plan.extent_index)
@@ -273,7 +279,7 @@ class ReplicaReader:
         return may_get_better
 
     def _order(self, servers: Sequence[ServerInfo], now_s: float, turn: int) -> list[ServerInfo]:
-        """Return all of `servers`, the one to ask first at the head; `turn` spreads the load."""
+        """Return `servers` in order of preference; `turn` spreads the load."""
         if now_s >= self._distances_until_s:
             self._distances, self._distances_until_s = {}, now_s + OWN_ADDRESS_AGE_S
         return self._health.order(servers, now_s, turn, self._distance)
@@ -288,8 +294,8 @@ class ReplicaReader:
         return distance
 
     def _read_from(self, server: ServerInfo, rivals: Sequence[ServerInfo], reading: ChunkRead) -> None:
-        """Read on at one replica: what its open file has in memory first, then over the network."""
-        if reading.asked is None or reading.asked.server is not server:  # an answer on its way is taken whole
+        """Continue the read from one replica: from the local page cache if possible, then over the network."""
+        if reading.asked is None or reading.asked.server is not server:  # an outstanding reply must be consumed in full
             self._read_locally(server, reading)
         if not reading.left:
             self.count(local=1)
@@ -301,14 +307,14 @@ class ReplicaReader:
                     reading.receive(asked.channel)
                 else:
                     self._race(asked.channel, rival, reading)
-            server = reading.server or server  # a rival that won is asked for the rest, too
+            server = reading.server or server  # if the hedged request won, its server serves the rest
         self.count(remote=1)
 
     @contextmanager
     def _asked(self, server: ServerInfo, reading: ChunkRead) -> Iterator[Asked]:
-        """Ask a server for what is still to come, unless it was asked already; lend the channel on which it answers."""
+        """Request the remaining bytes from `server`, or reuse an outstanding request to it, and yield the request."""
         asked = reading.asked
-        if asked is not None and asked.server is server:  # another one, if the places changed meanwhile
+        if asked is not None and asked.server is server:  # the server can differ if the chunk was relocated
             reading.asked = None
             with self._pool.lent(server.address, asked.channel, bulk=True), reading.cancellation.watched(asked.channel):
                 if asked.error is not None:
@@ -337,7 +343,7 @@ class ReplicaReader:
             ) from None
 
     def _rival(self, asked: Asked, rivals: Sequence[ServerInfo], reading: ChunkRead) -> ServerInfo | None:
-        """Wait for the answer as long as is usual; return who is to be asked, too, when it is late then."""
+        """Wait up to the hedge delay; if the reply is late and the budget allows, return a replica to hedge to."""
         if self._hedging is None:
             return None
         size = reading.left
@@ -350,9 +356,9 @@ class ReplicaReader:
         return rival if rival is not None and self._hedging.take() else None
 
     def _race(self, channel: Channel, rival: ServerInfo, reading: ChunkRead) -> None:
-        """Ask another replica, too, and take the answer of the one that says the first word.
+        """Send a hedged request and read from whichever replica replies first.
 
-        The loser is closed: its answer would be in the way of the next one.
+        The losing channel is closed, because its pending reply would be mistaken for the reply to the next request.
         """
         self.count(hedged=1)
         with ExitStack() as stack:
@@ -386,7 +392,7 @@ class ReplicaReader:
             counts.hedges_won += hedges_won
 
     def _note_failure(self, reading: ChunkRead, error: DfsError) -> DfsError:
-        """Note what a replica failed with, and return it: a passed stall limit means that this server failed."""
+        """Record a replica's failure and return the error; a stall timeout becomes `ConnectionFailed`."""
         server, handle = reading.server, reading.extent.handle
         assert server is not None
         error = stalled(error, server.address, reading.stall_s)
@@ -401,7 +407,7 @@ class ReplicaReader:
         return error
 
     def _report_replica(self, server: ServerInfo, extent: LocatedExtent) -> None:
-        """Make a server check its replica: the way by which damage that a reader met is repaired."""
+        """Ask a server to verify its replica, which triggers the repair of corruption that a reader found."""
         deadline = Deadline.after(patience_s(VERIFY_TIMEOUT_S, self._timeout_s))
         try:
             with self._pool.channel(server.address, deadline) as channel:
@@ -427,7 +433,7 @@ def _unreadable(reading: ChunkRead, path: str) -> DfsError:
 
 
 class _Times:
-    """Recent times of reads of one class of sizes."""
+    """Recent latencies of one size class, and the hedge delay derived from them."""
 
     def __init__(self) -> None:
         self.recent: deque[float] = deque(maxlen=SAMPLES_MAX)
@@ -436,7 +442,7 @@ class _Times:
 
 
 class Hedging:
-    """Thread-safe; shared by all reads of a client."""
+    """The hedge delay and the budget (a token bucket) for hedged reads. Thread-safe; one for each client."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -444,11 +450,11 @@ class Hedging:
         self._budget = BURST_MAX
 
     def patience_s(self, size: int) -> float:
-        """Return how long to wait for the first byte of a read of `size` bytes before another replica is asked."""
+        """Return how long to wait for the first byte of a read of `size` bytes before hedging."""
         return self._times(size).patience_s
 
     def answered(self, size: int, taken_s: float) -> None:
-        """Note that a read's first byte came after so long, or that it had not come by then."""
+        """Record a first-byte latency, or the time waited if the reply has not started yet."""
         times = self._times(size)
         with self._lock:
             self._budget = min(BURST_MAX, self._budget + SHARE_MAX)
@@ -460,7 +466,7 @@ class Hedging:
                 times.patience_s = min(PATIENCE_FIRST_S, max(PATIENCE_MIN_S, PATIENCE_FACTOR * quantile))
 
     def take(self) -> bool:
-        """Spend a second request; False when the budget is used up."""
+        """Take one hedged request from the budget; return False if the budget is exhausted."""
         with self._lock:
             if self._budget < 1.0:
                 return False

@@ -1,4 +1,4 @@
-"""From extents to bytes: fetch a file, or a part of it, in parallel, without ever mixing two versions."""
+"""Download a file or a range of it in parallel, never mixing data from two versions."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
 from dfs.net.stream import BufferPool
 
 STREAM_PIECE_SIZE = 4 * 1024 * 1024  # bytes of one piece that `read` yields
-STREAM_WINDOW = 4  # pieces read ahead; with the size above they bound the memory of a stream to 16 MiB
-STREAM_RUN = 128  # pieces fetched ahead, where one was not in memory here, before memory is looked at again
-STREAM_BUFFERS = STREAM_WINDOW + 4  # used again and again: those ahead, and what a caller holds for a moment
-MEMORY_BUFFERS = 4  # likewise, of pieces that are in memory here
-FOLLOW_WAIT_S = 2.0  # that the head of a tail is asked to wait for new records
-FOLLOW_ROUNDS = 2  # without records, before the masters are asked whether it is still the tail
-RESTARTS_MAX = 3  # of a get whose file is replaced while it runs
+STREAM_WINDOW = 4  # pieces read ahead, which limits a stream's readahead to 16 MiB
+STREAM_RUN = 128  # pieces fetched after a local page cache miss before the page cache is tried again
+STREAM_BUFFERS = STREAM_WINDOW + 4  # reusable buffers: the readahead window plus those the caller still holds
+MEMORY_BUFFERS = 4  # reusable buffers for reads from the local page cache
+FOLLOW_WAIT_S = 2.0  # long-poll time for new records in a tail
+FOLLOW_ROUNDS = 2  # empty polls before checking with the masters that the tail is still current
+RESTARTS_MAX = 3  # restarts of a download whose file is replaced concurrently
 assert STREAM_PIECE_SIZE % BLOCK_SIZE == 0
 assert PAYLOAD_SIZE_MAX % BLOCK_SIZE == 0
 
-Task = ReadPlan | range  # how to get some bytes of a file; a range of them stands in the open tail
+Task = ReadPlan | range  # a read from a sealed extent, or a range of file offsets in the open tail
 
 
 @dataclass(frozen=True, slots=True)
 class FileChecksum:
-    """The checksum of a file's content: `value` in hex digits."""
+    """The checksum of a file's content. `value` is hexadecimal, and `size` is the file size in bytes."""
 
     algorithm: str
     value: str
@@ -55,15 +55,15 @@ class FileChecksum:
 
 
 class _Version:
-    """One version of a file: its extents page by page, and what was committed in its tail when it was opened.
+    """One version of a file: its pages of extents, and the part of its tail that was committed at open.
 
-    Raises `Conflict` as soon as the file is another one. What is appended meanwhile does not make it another one.
+    Lookups raise `Conflict` once the file has been replaced or modified. Appends do not cause a conflict.
     """
 
     def __init__(
         self, masters: Masters, pool: ChannelPool, path: str, timeout_s: float, *, stale_ms: int = 0, version: int = 0
     ) -> None:
-        """`version`: one that the file must still begin with; 0: none."""
+        """Locate the file. A nonzero `version` must still be a prefix of the file."""
         self._masters = masters
         self._pool = pool
         self._timeout_s = timeout_s
@@ -90,7 +90,7 @@ class _Version:
             raise errors.IsADirectory(f"{path!r} is a directory; only files have content")
 
     def seal_tail(self, error: DfsError, deadline: Deadline) -> None:
-        """Have a tail sealed that could not be read; raise the error when that is no remedy."""
+        """Ask the leader to seal a tail that could not be read; raise `error` if a retry cannot help."""
         if self.tail is None or (error.retry is errors.Retry.NEVER or deadline.has_passed):
             raise error
         self._stale_ms = 0
@@ -98,12 +98,12 @@ class _Version:
             self._masters.call(m.CloseTail(self.path, self.tail.handle), m.Done, deadline)
 
     def again(self, error: DfsError) -> _Version:
-        """Return this file opened anew after its tail could not be read: its bytes are in extents then."""
+        """Seal an unreadable tail and locate the file again, so that the tail's data is in extents."""
         self.seal_tail(error, Deadline.after(self._timeout_s))
         return _Version(self._masters, self._pool, self.path, self._timeout_s, version=self.status.version)
 
     def pages(self) -> Iterator[tuple[int, m.LocateReply]]:
-        """Yield (number of the page's first extent, page); pages are not kept."""
+        """Yield (number of the page's first extent, page) without caching the pages."""
         index, page = 0, self.first
         while True:
             yield index, page
@@ -111,13 +111,13 @@ class _Version:
                 return
             if not page.extents:
                 raise errors.ProtocolError(
-                    "a master sent an empty page of extents that has a next one; is it of another version?"
+                    "a master returned an empty page of extents before the last page; check that its version matches"
                 )
             index += len(page.extents)
             page = self.page(index)
 
     def tasks(self, start: int, end: int, piece_size: int) -> Iterator[Task]:
-        """Yield the reads that bring file bytes [`start`, `end`), in order."""
+        """Yield the reads that cover the file range [`start`, `end`), in order."""
         base = self.tail.base if self.tail is not None else end
         yield from self._sealed_tasks(start, min(end, base), piece_size)
         for position in range(max(start, base), end, STREAM_PIECE_SIZE):
@@ -132,23 +132,23 @@ class _Version:
                 return
 
     def relocate(self, plan: ReadPlan, deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
-        """Return the present replicas of a read's chunk, with a fresh token; only the leader knows who lives."""
+        """Return a chunk's current replicas and a new token from the leader, which alone tracks live servers."""
         self._stale_ms = 0
         page = self.page(plan.extent_index, deadline)
         if not page.extents or page.extents[0].handle != plan.extent.handle:
             raise errors.ProtocolError(
-                f"a master located another chunk at extent {plan.extent_index} of the same version"
+                f"a master returned a different chunk for extent {plan.extent_index} of the same file version"
             )
         return page.extents[0], pick(page.servers, page.extents[0].replicas)
 
     def page(self, index: int, deadline: Deadline | None = None) -> m.LocateReply:
-        """Return the extents from number `index` on, as many as the masters tell at once."""
+        """Return the page of extents that starts with extent number `index`."""
         deadline = deadline or Deadline.after(self._timeout_s)
         if self._stale_ms:
             try:
                 message = m.Locate(self.path, index, self._number, self._stale_ms, takes_inline=True, knows_holes=True)
                 return self._masters.call_any(message, m.LocateReply, deadline)
-            except errors.Conflict:  # that master is behind the one which told the version
+            except errors.Conflict:  # this master lags behind the one that reported the version
                 if not self._number:
                     raise
         message = m.Locate(self.path, index, self._number, takes_inline=True, knows_holes=True)
@@ -157,7 +157,7 @@ class _Version:
 
 @dataclass(frozen=True, slots=True)
 class Download:
-    """Fetches files. Holds no state of its own between calls."""
+    """Downloads files. Keeps no state between calls."""
 
     _masters: Masters
     _pool: ChannelPool
@@ -176,7 +176,7 @@ class Download:
         length: int | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> FileStatus:
-        """Fetch into a local file that appears whole, or into a stream."""
+        """Download to a local file, which appears atomically, or to a stream."""
         _check_range(offset, length)
         meter = Meter(progress)
         if not isinstance(target, Path):
@@ -220,7 +220,7 @@ class Download:
         return self.stream(version, start, end)
 
     def open(self, path: str) -> DfsFile:
-        """Return the present version of a file, held open for reading."""
+        """Open the current version of a file for reading."""
         version = self._open(path)
         return DfsFile(
             version.status,
@@ -233,7 +233,7 @@ class Download:
         )
 
     def checksum(self, path: str) -> FileChecksum:
-        """Compose the CRC of a whole file; chunks that belong to it as a whole are not read."""
+        """Compute a file's CRC from its chunks' CRCs, reading only the chunks that the file uses in part."""
         version = self._open(path)
         cancellation = Cancellation()
         total = 0
@@ -264,16 +264,16 @@ class Download:
         return _Version(self._masters, self._pool, path, self._timeout_s, stale_ms=self._stale_ms)
 
     def status(self, path: str) -> FileStatus:
-        """Return the status of a file with what is committed in its open tail."""
+        """Return a file's status, including the committed records of its open tail."""
         return self._open(path).status
 
     def follow(self, path: str, offset: int, pause_s: float) -> Iterator[bytes]:
-        """Yield the content from an offset on, and what is appended, for ever; `Conflict` when the file is replaced."""
+        """Yield the content from `offset`, then appended data indefinitely; raise `Conflict` on replacement."""
         version = self._open(path)
         while True:
             size = version.status.size
             if offset > size:
-                raise errors.Conflict(f"{path!r} has {size} bytes, less than the {offset} that were read already")
+                raise errors.Conflict(f"{path!r} has {size} bytes, fewer than the {offset} already read")
             for piece in self.stream(version, offset, size):
                 offset += len(piece)
                 yield bytes(piece)
@@ -283,7 +283,7 @@ class Download:
             version = _Version(self._masters, self._pool, path, self._timeout_s, version=version.status.version)
 
     def _new_records(self, version: _Version, offset: int, pause_s: float) -> Iterator[bytes]:
-        """Yield records as they are committed to the tail, until it ends or says nothing for a while."""
+        """Yield records as they are committed to the tail, until it is sealed or stays idle."""
         if version.tail is None:
             time.sleep(pause_s)
             return
@@ -300,7 +300,7 @@ class Download:
                 yield bytes(record)
 
     def _tail_bytes(self, version: _Version, wanted: range) -> bytes:
-        """Return bytes of the tail, or of the extents that it became meanwhile."""
+        """Return a range of the tail, reading from extents if the tail has been sealed since."""
         pieces: list[bytes] = []
         position, end = wanted.start, wanted.stop
         while position < end:
@@ -337,7 +337,7 @@ class Download:
                 write(memoryview(self._tail_bytes(version, task)), task.start)
                 return len(task)
             if _is_hole(task.extent):
-                meter.advance(task.length)  # the new file is zeros already, and as sparse
+                meter.advance(task.length)  # the range is already zero in the new file and stays sparse
             else:
                 self._read(version, task, InPieces(task, write), cancellation)
             return task.length
@@ -347,7 +347,7 @@ class Download:
         _check_complete(version, done, end - start)
 
     def stream(self, version: _Version, start: int, end: int) -> Iterator[memoryview]:
-        """Yield bytes in order, in pieces that belong to the caller: from memory here, or fetched ahead."""
+        """Yield the range in order, in buffers that the caller may keep, from the local page cache or by readahead."""
         done = 0
         try:
             if (small := self._small_chunk(version)) is not None and start < end:
@@ -359,14 +359,14 @@ class Download:
             for piece in self._pieces(version, version.tasks(start, end, STREAM_PIECE_SIZE)):
                 done += len(piece)
                 yield piece
-                del piece  # its memory is used again as soon as the caller has let go of it
+                del piece  # the buffer is reused once the caller drops it too
         except errors.Conflict as error:
             raise _changed(version.path, error) from None
         _check_complete(version, done, end - start)
 
     @staticmethod
     def _small_chunk(version: _Version) -> Located | None:
-        """Return where a file is that is a part of one small chunk; None: it is not."""
+        """Return the extent of a file that lies entirely in one small chunk, else None."""
         page = version.first
         if len(page.extents) != 1 or page.has_more or version.tail is not None:
             return None
@@ -393,7 +393,7 @@ class Download:
             yield from in_order(part, ahead, cancellation, workers=self._parallel, window=STREAM_WINDOW)
 
     def _from_memory(self, tasks: Iterator[Task], memory: BufferPool) -> Generator[memoryview, None, Task | None]:
-        """Yield what lies in this machine's memory; return the first read that does not wholly, None at the end."""
+        """Yield inline and locally cached data; return the first read that needs the network, or None at the end."""
         for task in tasks:
             if not isinstance(task, range) and task.extent.content:
                 wanted = inline_content(task.extent)[task.chunk_offset : task.chunk_offset + task.length]
@@ -415,13 +415,11 @@ def _write_stream(target: BinaryIO, piece: memoryview) -> None:
     try:
         while piece:
             count = target.write(piece)
-            if not count:  # None: a non-blocking stream that is full is not waited for
-                raise errors.LocalFileError(
-                    "the target is a non-blocking stream that takes no more; give a blocking one"
-                )
+            if not count:  # None: a non-blocking stream is full
+                raise errors.LocalFileError("the target is a non-blocking stream that is full; use a blocking stream")
             piece = piece[count:]
     except (BrokenPipeError, errors.LocalFileError):
-        raise  # the reader of a pipe left: a front end's business, not a failure
+        raise  # a broken pipe is not a failure; the front end decides how to handle it
     except OSError as error:
         raise local_error(error, "write", getattr(target, "name", "stream")) from None
 
@@ -438,10 +436,10 @@ def _check_range(offset: int, length: int | None) -> None:
 def _check_complete(version: _Version, done: int, wanted: int) -> None:
     if done != wanted:
         raise errors.ProtocolError(
-            f"the extents of {version.path!r} cover {done} of {wanted} bytes; the masters contradict themselves: "
+            f"the extents of {version.path!r} cover {done} of {wanted} bytes; the metadata is inconsistent: "
             "see `dfs fsck`"
         )
 
 
 def _changed(path: str, error: errors.Conflict) -> errors.Conflict:
-    return errors.Conflict(f"{path!r} was changed by somebody while it was read; read it again ({error.message})")
+    return errors.Conflict(f"{path!r} changed while it was read; read it again ({error.message})")

@@ -1,11 +1,11 @@
-"""Replicas on the reader's own machine, read through descriptors that their chunk servers handed over.
+"""Local (short-circuit) reads through file descriptors passed by chunk servers on the client's machine.
 
-Only memory is read: a call that could wait for a disk has no deadline. What is not in memory is asked of the server,
-where deadlines and second replicas are. Every trouble with a local channel means the same: read over the network.
+Only the page cache is read (RWF_NOWAIT), because a read that blocks on a disk cannot time out. A cache miss, or any
+failure of the local socket, falls back to a network read, which has timeouts and failover.
 
-An open file keeps the space of a deleted one, and the disk of a server that was stopped from being unmounted. So a
-thread looks once a second, as long as something is held: what was deleted, what nobody reads, and what belongs to a
-server whose end has closed is let go.
+An open descriptor pins the space of a deleted replica and prevents unmounting a stopped server's disk. While
+descriptors are cached, a thread therefore checks them once a second and closes those that are deleted or idle, or whose
+server has closed its socket.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.sockets import is_own_address
 from dfs.net.stream import BufferPool
 
-HELD_MAX: Final = 64  # descriptors that a client holds; 4 KiB of checksums each at 64 MiB
-IDLE_S: Final = 30.0  # a descriptor that was not used for so long is let go: a deleted chunk's space comes back then
-WATCH_S: Final = 1.0  # between two looks at what is held
-SOCKET_TIMEOUT_S: Final = 1.0  # for a channel to answer; the network is the way around
-SOCKET_RETRY_S: Final = 10.0  # after a channel failed
-PIECE_SIZE: Final = 512 * 1024  # bytes of a piece: two of them fit into the second-level cache of one processor
+HELD_MAX: Final = 64  # cached descriptors per client; each 64 MiB replica also needs 4 KiB of checksums
+IDLE_S: Final = 30.0  # a descriptor that is unused for this long is closed
+WATCH_S: Final = 1.0  # interval between checks of the cached descriptors
+SOCKET_TIMEOUT_S: Final = 1.0  # for a reply on the local socket, before falling back to the network
+SOCKET_RETRY_S: Final = 10.0  # delay before a failed local socket is tried again
+PIECE_SIZE: Final = 512 * 1024  # bytes; two pieces fit in the L2 cache of one CPU core
 _NOT_IN_MEMORY: Final = frozenset({errno.EAGAIN, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
 READ_FLAGS: int = getattr(os, "RWF_NOWAIT", 0)
 assert PIECE_SIZE % BLOCK_SIZE == 0
@@ -49,9 +49,9 @@ log = get_logger(__name__)
 
 
 class SharedFd:
-    """A descriptor that is closed when nobody refers to it any more: its users may outlast whoever held it.
+    """A reference-counted file descriptor, closed when the last reference is dropped.
 
-    A number that was closed too early is soon another file's: a thread that is late would read from that one.
+    An explicit close would be unsafe: the number is soon reused, and a slow thread would read another file.
     """
 
     __slots__ = ("fd",)
@@ -60,11 +60,11 @@ class SharedFd:
         self.fd = fd
 
     def __del__(self) -> None:
-        with contextlib.suppress(OSError):  # it is closed all the same
+        with contextlib.suppress(OSError):  # close(2) releases the descriptor even on error
             os.close(self.fd)
 
     def is_deleted(self) -> bool:
-        """Whether no name of the file is left, or its file system does not say."""
+        """Return whether the file has been unlinked; also True if fstat fails."""
         try:
             return os.fstat(self.fd).st_nlink == 0
         except OSError:
@@ -72,36 +72,36 @@ class SharedFd:
 
 
 def let_go(files: list[SharedFd]) -> None:
-    """Drop files, removed ones in a thread of their own.
+    """Drop the references in `files`, closing deleted files on a background thread.
 
-    The last close of a removed file frees its space, in the calling thread; on a disk that is mounted with `discard`
-    that may take as long as to write it, and no reader should wait for it.
+    The last close of a deleted file frees its blocks synchronously. On a file system mounted with `discard`, that can
+    take as long as writing the file, and must not block a reader.
     """
     gone = [file for file in files if file.is_deleted()]
     files.clear()
     if gone:
         try:
             threading.Thread(target=gone.clear, name="dfs-let-go", daemon=True).start()
-        except RuntimeError:  # the system has no thread for us: whoever is here waits for the disk
+        except RuntimeError:  # at the thread limit, close them synchronously
             gone.clear()
 
 
 @dataclass(slots=True, eq=False)
 class LocalReplica:
-    """A replica in an open file of its own, with its checksums."""
+    """An open replica file with its block checksums."""
 
-    server: ServerInfo  # whose replica it is
+    server: ServerInfo  # the server that owns the replica
     file: SharedFd
     length: int
     crc: int
     checksums: bytes
     used_s: float
-    is_damaged: bool = False  # a block that was read was wrong
+    is_damaged: bool = False  # a read failed or had a checksum mismatch
 
     def read(self, offset: int, buffer: memoryview) -> bool:
-        """Fill `buffer` with whole blocks from `offset` on, verified; False: not all of them are in memory.
+        """Fill `buffer` with verified whole blocks from `offset`; return False on a page cache miss.
 
-        Raise `ChunkCorrupt` when a block is wrong, or cannot be read.
+        Raise `ChunkCorrupt` on a checksum mismatch or a read error.
         """
         got = 0
         while got < len(buffer):
@@ -110,16 +110,16 @@ class LocalReplica:
             except OSError as error:
                 if error.errno in _NOT_IN_MEMORY:
                     return False
-                raise self._damaged(f"its open file cannot be read: {error.strerror}") from None
+                raise self._damaged(f"the local replica file cannot be read: {error.strerror}") from None
             if not count:
                 if os.fstat(self.file.fd).st_size > offset + got:
-                    return False  # readv(2), BUGS: Linux 5.9 and 5.10 say so when the bytes are not in memory
-                raise self._damaged(f"its open file ends before byte {offset + got}")
+                    return False  # Linux 5.9 and 5.10 return 0 on a cache miss; see BUGS in readv(2)
+                raise self._damaged(f"the local replica file ends before byte {offset + got}")
             got += count
         first = offset // BLOCK_SIZE * CRC_SIZE
         bad = first_bad_block(buffer, self.checksums[first : first + block_count(len(buffer)) * CRC_SIZE])
         if bad is not None:
-            raise self._damaged(f"its open file has wrong bytes at {offset + bad * BLOCK_SIZE}")
+            raise self._damaged(f"the local replica file has a checksum mismatch at byte {offset + bad * BLOCK_SIZE}")
         return True
 
     def _damaged(self, reason: str) -> ChunkCorrupt:
@@ -130,10 +130,10 @@ class LocalReplica:
 def pieces_in_memory(
     plan: ReadPlan, replica: LocalReplica, buffers: BufferPool
 ) -> Generator[memoryview, None, ReadPlan | None]:
-    """Yield the wanted bytes of a plan, verified; return what is left: of a block not in memory, or wrong, on.
+    """Yield a plan's verified bytes; return the remaining plan at the first cache miss or bad block, else None.
 
-    There is no wait that reading ahead could hide, and a piece that is read just before it is used is still in the
-    processor's cache. So a few small `buffers` are used again and again.
+    There is no latency for readahead to hide, and a piece read just before use is still in the CPU cache, so a few
+    small `buffers` are reused.
     """
     position = plan.block_offset
     while position < plan.block_end:
@@ -143,20 +143,20 @@ def pieces_in_memory(
             if not replica.read(position, buffer):
                 return plan.after(position)
         except ChunkCorrupt:
-            return plan.after(position)  # whoever reads it again meets the same, and reports it
+            return plan.after(position)  # the slow path will hit the same error and report it
         skip, length, _ = plan.wanted(position, size)
         position += size
         buffer = buffer[skip : skip + length]
         yield buffer
-        del buffer  # else it could not be used again for the next piece
+        del buffer  # allow the pool to reuse the buffer for the next piece
     return None
 
 
 class LocalReplicas:
-    """Thread-safe; one for each client."""
+    """An LRU cache of open local replicas. Thread-safe; one for each client."""
 
     def __init__(self, key: ClusterKey, *, is_used: bool = True, timeout_s: float = math.inf) -> None:
-        """`is_used`: False forces every read over the network. `timeout_s`: what the caller allows for a read."""
+        """Create the cache. `is_used=False` disables local reads; `timeout_s` is the client's timeout."""
         self._key = key
         self._is_used = is_used and hasattr(os, "RWF_NOWAIT")
         self._timeout_s = timeout_s
@@ -169,8 +169,10 @@ class LocalReplicas:
         self._closing = threading.Event()
 
     def find(self, server: ServerInfo, extent: LocatedExtent) -> LocalReplica | None:
-        """Return the open replica of a chunk at a server of this machine, None when there is none to be had: small
-        ones share their files with others."""
+        """Return the open replica of a chunk on a local server, or None if a local read is not possible.
+
+        Small chunks are never read locally, because they share volume files with other chunks.
+        """
         if extent.chunk_length <= STORE_SIZE_MAX:
             return None
         key = (server.server_id, extent.handle)
@@ -197,12 +199,11 @@ class LocalReplicas:
         return found
 
     def holders(self) -> set[ServerId]:
-        """Return the servers of which files are held."""
+        """Return the servers that have replicas in the cache."""
         return {server for server, _ in self._held.copy()}
 
     def _have_watched(self) -> list[SharedFd]:
-        """Start the thread that looks after what is held, unless it runs; take all out if none can be had. The lock is
-        held."""
+        """Start the cleanup thread if needed; if that fails, evict and return all files. The caller holds the lock."""
         if self._watcher is None and not self._is_closed:
             watcher = threading.Thread(target=self._watch, name="dfs-let-go", daemon=True)
             try:
@@ -214,7 +215,7 @@ class LocalReplicas:
         return []
 
     def _watch(self) -> None:
-        """The root of a thread."""
+        """Evict deleted, idle and orphaned replicas until the cache is empty (thread entry point)."""
         doubtful: set[ServerId] = set()
         while not self._closing.wait(WATCH_S):
             try:
@@ -222,23 +223,23 @@ class LocalReplicas:
                     holders = self.holders()
                     unseen = holders - self._open_channels()
                     old = self._take_out(time.monotonic() - IDLE_S, unseen & doubtful)
-                    doubtful = unseen  # a channel may be in a reader's hands just now: it takes two looks
+                    doubtful = unseen  # a reader may have borrowed the channel, so require two misses in a row
                     if not holders:
                         self._watcher = None
                         return
                 let_go(old)
-            except Exception:  # a thread root: it looks again
+            except Exception:  # keep running after an unexpected error
                 log.exception("let_go_failed")
 
     def _open_channels(self) -> set[ServerId]:
-        """Return the servers that still keep their end of a channel open; drop the ends of others. The lock is held."""
+        """Drop the channels that their servers closed; return the remaining servers. The caller holds the lock."""
         ended = [server for server, channel in self._channels.items() if _has_ended(channel)]
         for server in ended:
             self._channels.pop(server).close()
         return set(self._channels)
 
     def _take_out(self, oldest_s: float, ended: set[ServerId]) -> list[SharedFd]:
-        """Take out what is not to be held any longer; the lock is held."""
+        """Evict and return the files that are idle, deleted or from `ended` servers. The caller holds the lock."""
         keys = [
             key
             for key, replica in self._held.items()
@@ -247,7 +248,7 @@ class LocalReplicas:
         return [self._held.pop(key).file for key in keys]
 
     def drop(self, server: ServerInfo, extent: LocatedExtent) -> None:
-        """Forget a replica that turned out to be bad."""
+        """Evict a replica that failed verification."""
         with self._lock:
             self._held.pop((server.server_id, extent.handle), None)
 
@@ -273,14 +274,13 @@ class LocalReplicas:
             log.warning("local_replica_contradicts_itself", server=server.address, chunk=id_text(extent.handle))
             return None
         if (length, crc) != (extent.chunk_length, extent.chunk_crc):
-            return None  # a stale replica: the network says so, too, and that way it is reported
+            return None  # a stale replica; the network read will detect and report it
         return replica
 
     def _ask(self, server: ServerInfo, request: OpenReplica) -> tuple[OpenReplicaReply, int] | None:
-        """Return a channel's reply, and the descriptor that comes with it, which is the caller's; None after any
-        trouble.
+        """Return the server's reply and the passed descriptor, which the caller owns; None on any error.
 
-        A connection is in one thread's hands or in `_channels`.
+        A channel is either in use by one thread or idle in `_channels`.
         """
         deadline = Deadline.after(patience_s(SOCKET_TIMEOUT_S, self._timeout_s))
         with self._lock:
@@ -313,7 +313,7 @@ class LocalReplicas:
 
 
 def _has_ended(channel: LocalChannel) -> bool:
-    """Whether a channel that nobody uses at this moment is of no use any more: it has nothing to say but its end."""
+    """Return whether an idle channel is dead. An idle channel is readable only at end of file."""
     try:
         return channel.is_broken or channel.wait_readable(NOW)
     except DfsError:

@@ -1,10 +1,10 @@
-"""The bytes of an open file from one place on, for whoever reads it in order.
+"""Readahead for sequential reads of an open file.
 
-A server is asked for much at once, and its answer is taken bit by bit, as the caller reads. The next request is sent
-before an answer ends. So servers, and the buffers of the system, work ahead without a thread: handing over between
-threads, and copying what they read, would cost as much as the network.
+The client requests a large range and consumes the reply incrementally as the caller reads. It sends the next request
+before the current reply ends. The servers and the kernel's socket buffers thus read ahead without a client thread,
+whose handoffs and copies would cost as much as the network transfer.
 
-This is the short way. What does not come soon, or is not right, is left to `ReplicaReader.read`.
+This is a fast path. Late or invalid replies fall back to `ReplicaReader.read`.
 """
 
 from __future__ import annotations
@@ -27,30 +27,30 @@ from dfs.net.messages import ReadChunkReply
 if TYPE_CHECKING:
     from dfs.client.open_file import ExtentTable
 
-ANSWER_SIZE_MIN: Final = 1024 * 1024  # bytes asked for at first: many readers want the head of a file only
-ANSWER_SIZE_MAX: Final = 8 * 1024 * 1024  # in the end: the system's buffers take about as much
-ANSWERS_SIZE_MAX: Final = 32 * ANSWER_SIZE_MAX  # the same for all open files of a client, which may rest half read
-AHEAD_SIZE: Final = 1024 * 1024  # the next answer is asked for when so much of one is left
-PIECE_SIZE: Final = 256 * 1024  # bytes taken at once for who reads in other steps: the processor's cache keeps them
+ANSWER_SIZE_MIN: Final = 1024 * 1024  # initial request size in bytes; many readers need only the start of a file
+ANSWER_SIZE_MAX: Final = 8 * 1024 * 1024  # maximum request size, about the capacity of the socket buffers
+ANSWERS_SIZE_MAX: Final = 32 * ANSWER_SIZE_MAX  # shared by all open files of a client, which may be left half read
+AHEAD_SIZE: Final = 1024 * 1024  # send the next request when this many bytes of a reply remain
+PIECE_SIZE: Final = 256 * 1024  # bytes received at a time for unaligned reads; fits in the CPU cache
 
-Stream = Callable[[int, int], Iterator[memoryview]]  # the bytes [start, end) of the version
+Stream = Callable[[int, int], Iterator[memoryview]]  # yields the file range [start, end)
 
 
 @dataclass(slots=True)
 class _Answer:
-    """Blocks [`start`, `end`) of a chunk, of which those from `position` on are still to be taken."""
+    """The reply for chunk range [`start`, `end`), consumed up to `position`."""
 
     located: Located
     start: int
     end: int
     position: int
-    asked: Asked | None  # who sends them; None: nobody does
-    stall_s: float  # a server that gives nothing for so long is left for another one
-    checksums: bytes = b""  # of all its blocks, once it has begun
-    content: bytes = b""  # all of it, when it was read the long way
+    asked: Asked | None  # the outstanding request, if any
+    stall_s: float  # fail over after this long without data
+    checksums: bytes = b""  # of all blocks; set when the reply header arrives
+    content: bytes = b""  # the whole range, if it was read on the slow path
 
     def receive(self, asked: Asked, size: int) -> bytes:
-        """Return the next blocks as they come from a server; raise when they do not, or are wrong."""
+        """Receive and verify the next blocks; raise on a timeout or a checksum mismatch."""
         extent, address = self.located.extent, asked.server.address
         deadline = Deadline.after(self.stall_s)
         if self.checksums:
@@ -60,7 +60,7 @@ class _Answer:
             reply = expect(received.message, ReadChunkReply)
             check_blocks(extent, address, (self.start, self.end), reply, received.payload_size)
             self.checksums = reply.checksums
-            data = filled(size, lambda view: asked.channel.receive_into(view, deadline))  # some came with the head
+            data = filled(size, lambda view: asked.channel.receive_into(view, deadline))  # part is already buffered
         first = (self.position - self.start) // BLOCK_SIZE * CRC_SIZE
         bad = first_bad_block(data, self.checksums[first : first + block_count(size) * CRC_SIZE])
         if bad is not None:
@@ -68,14 +68,14 @@ class _Answer:
         return data
 
     def leave(self) -> None:
-        """Give up what a server still has to say."""
+        """Abandon the rest of the reply by closing its channel."""
         if self.asked is not None:
             self.asked.channel.close()
             self.asked = None
 
 
 class ReadAhead:
-    """Used by one thread at a time. `position`: of the next byte in the file."""
+    """The readahead state of one file. Not thread-safe. `position` is the file offset of the next byte."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class ReadAhead:
         relocate: Relocate,
         path: str,
     ) -> None:
-        """`span`: the bytes of the file that may be wanted; those behind `sealed_size` are read by `stream`."""
+        """Prepare to read the file range `span`. Bytes beyond `sealed_size` are read with `stream`."""
         self._table = table
         self._reader = reader
         self.position, self._end = span.start, span.stop
@@ -110,7 +110,7 @@ class ReadAhead:
         return filled(length, self.fill)
 
     def fill(self, view: memoryview) -> None:
-        """Bring the next bytes, which must all be in the span."""
+        """Fill `view` with the next bytes, which must all be in the span."""
         got = 0
         while got < len(view):
             if not self._rest:
@@ -122,7 +122,7 @@ class ReadAhead:
             got += len(part)
 
     def close(self) -> None:
-        """Give up what was asked for; again is harmless."""
+        """Abandon outstanding requests. Idempotent."""
         self._reader.ahead.discard(self)
         for answer in (self._answer, self._next):
             if answer is not None:
@@ -132,8 +132,7 @@ class ReadAhead:
             close()
 
     def _take(self, length: int) -> bytes | None:
-        """Return the next `length` bytes if they come as whole blocks; None: the next ones, many or few, are in
-        `_rest`."""
+        """Return the next `length` bytes if they are whole blocks; otherwise refill `_rest` and return None."""
         if self.position >= self._sealed_end:
             self._tail = self._tail or self._stream(self.position, self._end)
             self._rest = next(self._tail)
@@ -150,10 +149,10 @@ class ReadAhead:
         self._rest = memoryview(blocks)[wanted - at : stop - at]
         return None
 
-    # --- answers ----------------------------------------------------------------------------------------------
+    # --- replies ----------------------------------------------------------------------------------------------
 
     def _present(self) -> _Answer:
-        """Return the answer with the next bytes, and see to it that the one after it is asked for in time."""
+        """Return the reply that holds the next bytes, and send the following request when it is due."""
         answer = self._answer
         if answer is None or answer.position == answer.end:
             answer, self._next = self._next or self._ask(self.position), None
@@ -166,7 +165,7 @@ class ReadAhead:
         return answer
 
     def _ask(self, position: int) -> _Answer:
-        """Ask for the blocks from a place in the file on, unless they are had otherwise."""
+        """Request the blocks from file offset `position`, unless they are available without the network."""
         located = self._table.find(position)
         assert located is not None, "extents end before the sealed size"
         extent = located.extent
@@ -174,14 +173,14 @@ class ReadAhead:
         start = place - place % BLOCK_SIZE
         wanted = min(extent.length, self._sealed_end - located.offset)
         stop = min(extent.chunk_offset + wanted, start + self._answer_size)
-        share = ANSWERS_SIZE_MAX // max(1, len(self._reader.ahead))  # more would keep servers, and their memory, busy
+        share = ANSWERS_SIZE_MAX // max(1, len(self._reader.ahead))  # limits the load and memory use on the servers
         self._answer_size = min(self._answer_size_max, share, 2 * self._answer_size)
         end = min(extent.chunk_length, stop + -stop % BLOCK_SIZE)
         asked = self._reader.ask(located, start, end - start)
         return _Answer(located, start, end, start, asked, self._reader.stall_s())
 
     def _blocks(self, answer: _Answer, size: int) -> bytes:
-        """Return the next blocks of an answer, verified."""
+        """Return the next verified blocks of a reply."""
         asked, length = answer.asked, answer.end - answer.start
         if asked is not None and not answer.checksums:
             patience = Deadline(asked.at_s + self._reader.patience_s(length))
@@ -196,8 +195,8 @@ class ReadAhead:
         else:
             try:
                 data = answer.receive(answer.asked, size)
-            except DfsError as error:  # the long way meets the same, and reports it
-                if isinstance(error, DeadlineExceeded):  # over a slow network less comes in time
+            except DfsError as error:  # the slow path retries, and reports a persistent error
+                if isinstance(error, DeadlineExceeded):  # the network may be slow, so use smaller requests
                     self._answer_size = self._answer_size_max = ANSWER_SIZE_MIN
                     self._reader.stalled(answer.asked.server)
                 answer.leave()
@@ -212,8 +211,7 @@ class ReadAhead:
         return data
 
     def _read(self, answer: _Answer, size: int, asked: Asked | None = None) -> bytes:
-        """Return the next blocks from wherever they can be had. A server that is late with them is `asked` already, and
-        gets a rival."""
+        """Read the next blocks on the slow path. `asked` is a late outstanding request, which may be hedged."""
         located, at = answer.located, answer.position
 
         def read(view: memoryview) -> None:
@@ -224,7 +222,7 @@ class ReadAhead:
 
 
 def filled(length: int, fill: Callable[[memoryview], None]) -> bytes:
-    """Return `length` bytes that `fill` wrote, without a copy."""
+    """Return `length` bytes written by `fill`, without copying them."""
     memory = io.BytesIO(bytes(length))
     with memory.getbuffer() as view:
         fill(view)

@@ -1,6 +1,6 @@
-"""What is read of one chunk, how it is asked for, and how it is known to be right.
+"""Chunk read requests, their progress, and the verification of replies.
 
-A read counts what it has: another replica goes on where one failed.
+A read tracks the bytes it has verified, so that after a failure another replica can continue from that point.
 """
 
 from __future__ import annotations
@@ -30,45 +30,43 @@ from dfs.net import messages as m
 from dfs.net.blocking import Channel, expect
 from dfs.net.parts import LocatedExtent, ServerInfo
 
-PIECE_SIZE = 1024 * 1024  # bytes received and verified at a time: the measured optimum, and it bounds memory
-LOCAL_PIECE_SIZE = 256 * 1024  # the same of an open file: verified while the processor's cache still has it
+PIECE_SIZE = 1024 * 1024  # bytes received and verified at a time; the measured optimum, and a bound on memory
+LOCAL_PIECE_SIZE = 256 * 1024  # the same for local reads; verified while still in the CPU cache
 
 
 def inline_content(extent: LocatedExtent) -> memoryview:
-    """Return the bytes that came with the place of an inline chunk; raise `ChunkCorrupt` when they are wrong."""
+    """Return an inline chunk's content, which came from a master; raise `ChunkCorrupt` on a checksum mismatch."""
     if len(extent.content) != extent.chunk_length or crc32c(extent.content) != extent.chunk_crc:
         handle = id_text(extent.handle)
-        text = (
-            f"the masters sent wrong bytes of chunk {handle}; if it stays so, let another one lead: the memory of this"
-        )
-        raise ChunkCorrupt(f"{text} one may be damaged", handle=handle)
+        text = f"a master sent corrupt data for inline chunk {handle}; its memory may be faulty"
+        raise ChunkCorrupt(f"{text}: if this persists, transfer leadership to another master", handle=handle)
     return memoryview(extent.content)
 
 
 class IntoMemory:
-    """Destination: all blocks in one buffer, whose first byte is chunk byte `start`."""
+    """A read destination that receives all blocks into one buffer, which starts at chunk offset `start`."""
 
     def __init__(self, start: int, data: memoryview) -> None:
         self._start = start
         self._data = data
 
     def window(self, position: int, size: int) -> memoryview:
-        """Return the memory for the next bytes."""
+        """Return the buffer to receive the next bytes into."""
         return self._data[position - self._start : position - self._start + size]
 
     def accept(self, position: int, data: memoryview) -> None:
-        """Take verified bytes, in order: they are in place."""
+        """Do nothing: the verified bytes are already in the buffer."""
 
 
 class InPieces:
-    """Destination: `take` gets the wanted bytes piece by piece, each valid until the next, and their file offset."""
+    """A read destination that calls `take(piece, file offset)`. Each piece is valid only until the next call."""
 
     def __init__(self, plan: ReadPlan, take: Callable[[memoryview, int], None]) -> None:
         self._plan = plan
         self._take = take
         self._buffer = memoryview(bytearray(min(PIECE_SIZE, plan.block_length)))
 
-    def window(self, position: int, size: int) -> memoryview:  # noqa: ARG002 - the buffer is used again
+    def window(self, position: int, size: int) -> memoryview:  # noqa: ARG002 - the buffer is reused
         return self._buffer[:size]
 
     def accept(self, position: int, data: memoryview) -> None:
@@ -77,7 +75,7 @@ class InPieces:
 
 
 class Asked(NamedTuple):
-    """A request that was sent to a server, at `at_s` of time.monotonic(). `error`: what came of it, if anything did."""
+    """A request sent to a server at monotonic time `at_s`. `error` is set if it has already failed."""
 
     server: ServerInfo
     channel: Channel
@@ -86,7 +84,7 @@ class Asked(NamedTuple):
 
 
 def check_chunk(extent: LocatedExtent, address: str, length: int, crc: int) -> None:
-    """Raise unless a replica is of the chunk that the map knows."""
+    """Raise `StaleReplica` unless the replica's length and CRC match the chunk map."""
     if length == extent.chunk_length and crc == extent.chunk_crc:
         return
     name = f"the replica of chunk {id_text(extent.handle)} at {address}"
@@ -96,20 +94,20 @@ def check_chunk(extent: LocatedExtent, address: str, length: int, crc: int) -> N
 
 
 def check_sums(extent: LocatedExtent, address: str, checksums: Buffer) -> None:
-    """Raise unless the checksums of all blocks add up to that of the chunk."""
+    """Raise `StaleReplica` unless the block checksums combine to the chunk's CRC."""
     if combine_blocks(checksums, extent.chunk_length) != extent.chunk_crc:
         raise StaleReplica(
-            f"the replica of chunk {id_text(extent.handle)} at {address} has block checksums that do not add up to "
-            "that of the chunk map"
+            f"the replica of chunk {id_text(extent.handle)} at {address} has block checksums that do not match "
+            "the CRC in the chunk map"
         )
 
 
 def check_range(extent: LocatedExtent, address: str, offset: int, data: memoryview, reply: m.ReadRangesReply) -> None:
-    """Raise unless a reply to a request for one range is of the chunk, and `data` are its bytes at `offset`."""
+    """Verify the reply to a single-range request against the chunk map, and `data` against its checksums."""
     if reply.chunk_length != extent.chunk_length or reply.chunk_crc != extent.chunk_crc:
         check_chunk(extent, address, reply.chunk_length, reply.chunk_crc)
     if len(data) == extent.chunk_length and crc32c(data) == extent.chunk_crc:
-        return  # the checksums of its blocks would only tell which of them is wrong
+        return  # block checksums would only be needed to locate an error
     if len(reply.edges) != EDGES_SIZE:
         raise _unasked(address, len(data), len(data))
     bad = first_bad_cut(data, offset, extent.chunk_length, reply.checksums, reply.edges)
@@ -122,7 +120,7 @@ def check_range(extent: LocatedExtent, address: str, offset: int, data: memoryvi
 def check_blocks(
     extent: LocatedExtent, address: str, span: tuple[int, int], reply: m.ReadChunkReply, payload_size: int
 ) -> None:
-    """Raise unless a reply announces exactly the blocks [start, end) that were asked for."""
+    """Raise unless the reply header matches the chunk map and the requested range `span`."""
     check_chunk(extent, address, reply.chunk_length, reply.chunk_crc)
     size = span[1] - span[0]
     if payload_size != size or len(reply.checksums) != block_count(size) * CRC_SIZE:
@@ -132,7 +130,7 @@ def check_blocks(
 
 
 def _unasked(address: str, size: int, payload_size: int) -> ProtocolError:
-    return ProtocolError(f"{address} answered a read of {size} bytes with {payload_size}")
+    return ProtocolError(f"{address} answered a read of {size} bytes with {payload_size} bytes")
 
 
 def corrupt(extent: LocatedExtent, address: str, position: int) -> ChunkCorrupt:
@@ -145,30 +143,30 @@ def corrupt(extent: LocatedExtent, address: str, position: int) -> ChunkCorrupt:
 
 
 class _ChunkRead:
-    """How far a read has come, and what went wrong on the way. `server` is who was asked last."""
+    """The progress and failures of one chunk read. `server` is the server tried last."""
 
-    stall_s = 0.0  # a server that gives nothing for so long is left for another one
-    deadline = NOW  # for the next byte to come, from whichever server
+    stall_s = 0.0  # fail over after this long without data
+    deadline = NOW  # for the next progress from any server
 
     def __init__(self, plan: ReadPlan, cancellation: Cancellation, asked: Asked | None = None) -> None:
-        self.asked = asked  # the first request, until it is taken over
+        self.asked = asked  # an outstanding fast-path request, until the slow path takes it over
         self.plan = plan
-        self.extent: LocatedExtent = plan.extent  # with the present token
-        self.replicas = plan.replicas  # as the masters know them at present
+        self.extent: LocatedExtent = plan.extent  # has the current token
+        self.replicas = plan.replicas  # the latest locations from the masters
         self.cancellation = cancellation
         self.server: ServerInfo | None = None
         self.reasons: dict[str, str] = {}  # server -> its last failure
-        self.verified: set[str] = set()  # addresses told to check themselves
+        self.verified: set[str] = set()  # servers already asked to verify their replica
         self.last_error: DfsError | None = None
 
     @property
     def is_hole(self) -> bool:
-        """Whether the bytes are zeros that no server has."""
+        """Whether the extent is a hole, which reads as zeros and has no replicas."""
         return not any(self.extent.handle)
 
 
 class BlockReading(_ChunkRead):
-    """The blocks of a plan, in order, to a destination."""
+    """A read of a plan's whole blocks, delivered in order to a destination."""
 
     def __init__(
         self,
@@ -177,22 +175,22 @@ class BlockReading(_ChunkRead):
         destination: IntoMemory | InPieces,
         asked: Asked | None = None,
     ) -> None:
-        """`asked`: somebody who was asked for all blocks already."""
+        """Create the read. `asked` is an outstanding request for all of its blocks."""
         super().__init__(plan, cancellation, asked)
         self._destination = destination
         self._position = plan.block_offset
 
     @property
     def left(self) -> int:
-        """How many bytes are still to come."""
+        """The number of bytes still to read."""
         return self.plan.block_end - self._position
 
     def request(self) -> m.ReadChunk:
-        """Return what asks a chunk server for what is still to come, or for the next part of it."""
+        """Return the request for the remaining bytes."""
         return m.ReadChunk(self.extent.handle, self.extent.token, self._position, self.left)
 
     def receive(self, channel: Channel) -> None:
-        """Take the answer to `request`; each verified piece counts, also when a later one fails."""
+        """Receive the reply to `request`. Verified pieces are kept even if a later piece fails."""
         start, end = self._position, self.plan.block_end
         received = channel.receive(Deadline.after(self.stall_s))
         reply = expect(received.message, m.ReadChunkReply)
@@ -211,7 +209,7 @@ class BlockReading(_ChunkRead):
             self._position += size
 
     def read_inline(self) -> None:
-        """Take all from the bytes of an inline chunk."""
+        """Complete the read from an inline chunk."""
         position, end = self._position, self.plan.block_end
         view = self._destination.window(position, end - position)
         view[:] = inline_content(self.extent)[position:end]
@@ -219,7 +217,7 @@ class BlockReading(_ChunkRead):
         self._position = end
 
     def read_local(self, replica: LocalReplica) -> None:
-        """Take what is in memory, up to the first block that is not; raise `ChunkCorrupt`."""
+        """Read from a local replica up to the first page cache miss; raise `ChunkCorrupt` on a bad block."""
         end = self.plan.block_end
         while self._position < end:
             self.cancellation.check()
@@ -243,19 +241,19 @@ class BlockReading(_ChunkRead):
 
 
 class Slice(NamedTuple):
-    """Bytes from `offset` of a chunk on, and the memory that they go to, which tells how many."""
+    """A range that starts at `offset` in a chunk, and its destination buffer, which determines the length."""
 
     offset: int
     view: memoryview
 
 
 class RangeReading(_ChunkRead):
-    """Cut ranges of one chunk, each of at most RANGES_SIZE_MAX bytes."""
+    """A read of unaligned ranges of one chunk, each of at most `RANGES_SIZE_MAX` bytes."""
 
     def __init__(
         self, plan: ReadPlan, cancellation: Cancellation, cuts: Sequence[Slice], asked: Asked | None = None
     ) -> None:
-        """`asked`: somebody who was asked for the cuts already, which are one then."""
+        """Create the read. `asked` is an outstanding request, allowed only for a single range."""
         super().__init__(plan, cancellation, asked)
         self._cuts = cuts
         self._done = 0
@@ -265,7 +263,7 @@ class RangeReading(_ChunkRead):
         return sum(len(cut.view) for cut in self._cuts[self._done :])
 
     def _next(self) -> Sequence[Slice]:
-        """Return the cuts that one request may ask for."""
+        """Return as many of the remaining ranges as fit in one request."""
         stop, size = self._done, 0
         while stop < len(self._cuts) and stop - self._done < m.RANGES_MAX:
             size += len(self._cuts[stop].view)
@@ -327,4 +325,4 @@ class RangeReading(_ChunkRead):
             self._done += 1
 
 
-ChunkRead = BlockReading | RangeReading  # both have the same calls
+ChunkRead = BlockReading | RangeReading  # both have the same interface

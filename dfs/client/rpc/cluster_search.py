@@ -1,7 +1,7 @@
-"""Which cluster is meant when nobody names one: the same for the command line and for `DfsClient.connect`.
+"""Cluster discovery, shared by the command line and `DfsClient.connect`.
 
-In this order: a cluster.ini that is named, that of DFS_CONFIG, that of the current folder, the user's settings (a
-cluster.ini, or masters with a secret), and the one that this machine has for all its users.
+The search order is: an explicit cluster.ini, DFS_CONFIG, cluster.ini in the current directory, the user's settings (a
+cluster.ini, or master addresses with a secret file), and the system-wide cluster.ini.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from dfs.paths import configured_path
 if TYPE_CHECKING:
     from dfs.client.rpc.connections import ClusterAccess
 
-TIMEOUT_S: Final = 30.0  # of a call, where no cluster.ini says another
+TIMEOUT_S: Final = 30.0  # default call timeout when there is no cluster.ini
 NO_CLUSTER: Final = (
     "no cluster is known; start one on this machine with `dfs up`, or name one with --config FILE, DFS_CONFIG,"
-    " a cluster.ini in this folder, or `dfs config config FILE`"
+    " a cluster.ini in this directory, or `dfs config config FILE`"
 )
 
 
 def find_config(named: str | None, environ: Mapping[str, str], settings: Settings) -> Path | None:
-    """Return the cluster.ini to use, `None` when there is none, or the settings name the masters."""
+    """Return the cluster.ini to use; None if there is none or the settings list the masters directly."""
     try:
         here = Path.cwd()
     except FileNotFoundError:
-        raise ConfigError("the current folder does not exist any more; change to another one") from None
+        raise ConfigError("the current directory no longer exists; change to another one") from None
     found = configuration.find_config(named, environ, here)
     if found is None and settings.config:
         return configured_path(settings.config)
@@ -41,13 +41,13 @@ def find_config(named: str | None, environ: Mapping[str, str], settings: Setting
 
 
 def system_config() -> Path | None:
-    """Return the cluster.ini of this machine, if there is one that this user may read."""
+    """Return the system-wide cluster.ini if it exists and is readable."""
     path = configuration.SYSTEM_CONFIG
     return path if os.access(path, os.R_OK) else None
 
 
 def way_to_own_cluster(named: str | None, environ: Mapping[str, str], settings: Settings) -> str:
-    """Return what to tell who reaches nobody where the settings lead elsewhere than to this machine's own cluster."""
+    """Return a hint for connection errors if the user's settings override the system-wide cluster, else ""."""
     own = system_config()
     if own is None or configuration.find_config(named, environ, Path.cwd()) or find_config(None, {}, settings) == own:
         return ""
@@ -57,7 +57,7 @@ def way_to_own_cluster(named: str | None, environ: Mapping[str, str], settings: 
 
 
 def no_cluster() -> ConfigError:
-    """Return the error that says how to get a cluster."""
+    """Return the error for a missing cluster configuration, with instructions."""
     folder = configuration.SYSTEM_CONFIG.parent
     is_closed = folder.is_dir() and not os.access(folder, os.X_OK)
     more = f"; this machine has one in {folder}, which only its owner and group may read" if is_closed else ""
@@ -65,8 +65,8 @@ def no_cluster() -> ConfigError:
 
 
 def find_access(config: Path | None, settings: Settings, settings_path: Path) -> tuple[ClusterAccess, float]:
-    """Return the way to the cluster that `find_config` found, or that the settings name, and its default timeout."""
-    from dfs.client.rpc.connections import ClusterAccess  # noqa: PLC0415 - who only looks for the file needs no network
+    """Return the access parameters and default timeout from `config`, or from the settings if it is None."""
+    from dfs.client.rpc.connections import ClusterAccess  # noqa: PLC0415 - avoids importing the network code
 
     if config is not None:
         found = configuration.load_config(config)
@@ -76,7 +76,7 @@ def find_access(config: Path | None, settings: Settings, settings_path: Path) ->
         return ClusterAccess(settings.cluster, settings.masters, secret_file), TIMEOUT_S
     if settings.masters or settings.cluster or settings.secret_file:
         raise ConfigError(
-            f"the settings `masters`, `cluster` and `secret_file` belong together and not all are set in"
+            f"the settings `masters`, `cluster` and `secret_file` must be set together, but some are missing in"
             f" {settings_path}; set them with `dfs config KEY VALUE`, or use --config FILE"
         )
     raise no_cluster()

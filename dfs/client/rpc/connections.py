@@ -1,7 +1,7 @@
-"""How a client reaches its cluster: its address and key, how it is to read, and connections kept for the next call.
+"""The connection pool, cluster access parameters, read options and fork detection.
 
-A channel is in one thread's hands or idle in the pool, never both. Whoever saw an error on a channel closes it instead
-of giving it back: a late reply must never answer the next call.
+A channel is either in use by one thread or idle in the pool. After an error it must be closed rather than returned, so
+that a late reply cannot be mistaken for the reply to the next request.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel
 from dfs.net.messages import ErrorReply, Message
 
-CONNECT_TIMEOUT_S = 2.0  # to a chunk server; there are others
+CONNECT_TIMEOUT_S = 2.0  # for a chunk server; short, because other replicas exist
 IDLE_PER_ADDRESS_MAX = 8  # idle connections to one server
-IDLE_MAX = 64  # idle connections in all
-IDLE_AGE_MAX_S = 60.0  # an older one may be dead without a word
-FRESH_S = 0.25  # one that worked so lately is lent without a look: a peer that died since is met in the call itself
+IDLE_MAX = 64  # idle connections in total
+IDLE_AGE_MAX_S = 60.0  # an older idle connection may have been dropped silently
+FRESH_S = 0.25  # a connection used this recently is not checked; the request itself detects a dead peer
 
 
 class ChannelPool:
-    """Thread-safe. Bulk and ordinary channels to one address are kept apart."""
+    """A thread-safe pool of connections. Bulk and ordinary channels to an address are pooled separately."""
 
     def __init__(self, key: ClusterKey, clock: Clock = SYSTEM_CLOCK) -> None:
         self._key = key
@@ -43,13 +43,13 @@ class ChannelPool:
 
     @contextmanager
     def channel(self, address: str, deadline: Deadline, *, bulk: bool = False) -> Iterator[Channel]:
-        """Lend a channel for a block; it is kept for others when that ends without an error, and closed otherwise."""
+        """Borrow a channel for a block. It returns to the pool on success and is closed on an error."""
         with self.lent(address, self.take(address, deadline, bulk=bulk), bulk=bulk) as channel:
             yield channel
 
     @contextmanager
     def lent(self, address: str, channel: Channel, *, bulk: bool = False) -> Iterator[Channel]:
-        """Likewise, with a channel that was taken already."""
+        """Like `channel`, for a channel that the caller has already taken."""
         try:
             yield channel
         except BaseException:
@@ -58,11 +58,11 @@ class ChannelPool:
         self.give(address, channel, bulk=bulk)
 
     def take(self, address: str, deadline: Deadline, *, bulk: bool = False) -> Channel:
-        """Return a channel that is the caller's alone, to be given back after use, or closed after an error."""
+        """Return a channel for exclusive use. Return it with `give`, or close it after an error."""
         return self.take_idle(address, bulk=bulk) or Channel.connect(address, self._key, deadline, bulk=bulk)
 
     def close(self) -> None:
-        """Close what is idle; what is lent is closed when it comes back."""
+        """Close the idle channels. Borrowed channels are closed when they are returned."""
         with self._lock:
             self._is_closed = True
             idle = [channel for channels in self._idle.values() for _, channel in channels]
@@ -72,19 +72,19 @@ class ChannelPool:
             channel.close()
 
     def take_idle(self, address: str, *, bulk: bool = False) -> Channel | None:
-        """Return one that is connected already, likewise; None: there is none."""
+        """Like `take`, but return None instead of opening a new connection."""
         self._owner.check()
         now_s = self._clock.monotonic()
         while True:
             with self._lock:
                 if self._is_closed:
-                    raise InvalidArgument("this client is closed; make a new one")
+                    raise InvalidArgument("this client is closed; create a new one")
                 channels = self._idle.get((address, bulk))
                 if not channels:
                     return None
                 since, channel = channels.pop()
                 self._idle_count -= 1
-            # An idle connection has nothing to say: whatever can be read is its end, or not meant for us.
+            # An idle connection that is readable has been closed by the peer or holds unexpected data.
             age_s = now_s - since
             if age_s < FRESH_S or (
                 age_s <= IDLE_AGE_MAX_S and not channel.is_broken and not channel.wait_readable(NOW)
@@ -93,10 +93,10 @@ class ChannelPool:
             channel.close()
 
     def give(self, address: str, channel: Channel, *, bulk: bool = False) -> None:
-        """Keep a channel for the next call, or close it when it cannot be used or there are enough."""
+        """Return a channel to the pool, or close it if it is broken or the pool is full."""
         now_s = self._clock.monotonic()
         with self._lock:
-            # Those that are too old go first, or servers that nobody talks to any more keep others out.
+            # Evict expired channels first, so that servers no longer in use do not fill the pool.
             closing = self._without_old(now_s) if self._idle_count >= IDLE_MAX else []
             channels = self._idle.setdefault((address, bulk), [])
             is_full = self._idle_count >= IDLE_MAX or len(channels) >= IDLE_PER_ADDRESS_MAX
@@ -109,7 +109,7 @@ class ChannelPool:
             old.close()
 
     def _without_old(self, now_s: float) -> list[Channel]:
-        """Take out and return the channels that are too old to be lent; the lock is held."""
+        """Remove and return the expired channels. The caller holds the lock."""
         oldest = now_s - IDLE_AGE_MAX_S
         taken = [channel for channels in self._idle.values() for since, channel in channels if since < oldest]
         self._idle = {
@@ -125,30 +125,30 @@ next_request_id = itertools.count(1).__next__
 
 
 def exchange(channel: Channel, message: Message, deadline: Deadline) -> Message:
-    """Send a call and return its reply, an `ErrorReply` too: that one is an answer, and the channel stays good."""
+    """Send a request and return its reply. An `ErrorReply` is returned, not raised, and the channel stays usable."""
     return receive_answer(channel, message, send_call(channel, message, deadline), deadline)
 
 
 def send_call(channel: Channel, message: Message, deadline: Deadline) -> int:
-    """Send a call; return its request id for `receive_answer`."""
+    """Send a request and return its ID for `receive_answer`."""
     request_id = next_request_id()
     channel.send(message, deadline, request_id=request_id)
     return request_id
 
 
 def receive_answer(channel: Channel, message: Message, request_id: int, deadline: Deadline) -> Message:
-    """Return the reply to a call that was sent."""
+    """Receive the reply to a request sent with `send_call`."""
     received = channel.receive(deadline)
     if received.request_id != request_id or received.payload_size:
         if isinstance(received.message, ErrorReply) and not received.request_id:
-            raise received.message.error()  # the peer's last words
+            raise received.message.error()  # a connection-level error, sent before the peer closes
         name = type(received.message).__name__
         raise ProtocolError(f"{channel.address} sent a {name} that does not answer {type(message).__name__}")
     return received.message
 
 
 def stalled(error: DfsError, address: str, stall_s: float) -> DfsError:
-    """Return what an error of a server means: one that passed the stall limit failed, and another one may do."""
+    """Convert a stall timeout to `ConnectionFailed`, so that the caller fails over; return other errors unchanged."""
     if not isinstance(error, DeadlineExceeded):
         return error
     return ConnectionFailed(f"{address} made no progress within {stall_s:.3g} s ({error.message})", address=address)
@@ -156,7 +156,10 @@ def stalled(error: DfsError, address: str, stall_s: float) -> DfsError:
 
 @dataclass(frozen=True, slots=True)
 class ClusterAccess:
-    """`masters` are client addresses (host:port) of some or all masters; one that answers is enough."""
+    """The parameters for connecting to a cluster: its name, its masters and the path of its secret file.
+
+    `masters` lists the client addresses (host:port) of some or all masters; one reachable master is enough.
+    """
 
     cluster: str
     masters: tuple[str, ...]
@@ -166,20 +169,20 @@ class ClusterAccess:
         if not self.masters:
             raise ConfigError(f"no master address of cluster {self.cluster!r} is known; give at least one host:port")
         if len(self.masters) > MASTERS_MAX:
-            raise ConfigError(f"{len(self.masters)} master addresses are given, the limit is {MASTERS_MAX}")
+            raise ConfigError(f"too many master addresses: got {len(self.masters)}, the limit is {MASTERS_MAX}")
 
     @classmethod
     def from_config(cls, config: ClusterConfig) -> ClusterAccess:
-        """Return the access that cluster.ini describes."""
+        """Return the access parameters from a parsed cluster.ini."""
         return cls(config.name, tuple(master.address for master in config.masters), config.secret_file)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadRules:
-    """How chunks are read. None of it changes what is read: every way is verified block by block.
+    """Options for reading chunks. They affect performance only; all reads are verified against checksums.
 
-    `local`: through open files that chunk servers of this machine hand over. `hedged`: a slow replica gets a rival.
-    `rack`: where this client is; replicas of the same rack are near ("": not known).
+    `local` reads replicas on this machine directly from their files. `hedged` sends a request to a second replica when
+    the first is slow. `rack` is the client's rack ("" if unknown); replicas in that rack are preferred.
     """
 
     local: bool = True
@@ -190,11 +193,11 @@ class ReadRules:
 READ_RULES = ReadRules()
 
 
-_forks = 0  # between this process and the first one that had this module: a number may be that of a dead ancestor
+_forks = 0  # fork depth since import; a PID alone is ambiguous, because a dead ancestor's PID can be reused
 
 
 def fork_count() -> int:
-    """Return a number that this process shares with none of those that it descends from."""
+    """Return the fork depth, which distinguishes this process from all of its ancestors."""
     return _forks
 
 
@@ -207,8 +210,11 @@ os.register_at_fork(after_in_child=_forked)
 
 
 class ForkGuard:
-    """The process that made this object. A child of a fork must not use it: both would have the same connections, where
-    each could get the answers of the other, and the same numbers of calls, which the masters take for repetitions."""
+    """Detects use of an object in a forked child.
+
+    Parent and child would share connections and could receive each other's replies. They would also use the same call
+    IDs, which the masters would treat as retries.
+    """
 
     __slots__ = ("_forks", "_process")
 
@@ -220,8 +226,8 @@ class ForkGuard:
         return self._forks == _forks and os.getpid() == self._process
 
     def check(self) -> None:
-        """Raise `InvalidArgument` in any other process."""
+        """Raise `InvalidArgument` unless this process created the object."""
         if not self.is_here:
             raise InvalidArgument(
-                f"this client was made by process {self._process}, before a fork; make a new one in each process"
+                f"this client was created by process {self._process}, before a fork; create a new one in each process"
             )

@@ -1,12 +1,12 @@
-"""Find the leading master and call it, through deaths, pauses and elections; apply each change exactly once.
+"""Send requests to the leader across crashes, pauses and elections, applying each mutation exactly once.
 
-Each attempt has a short time of its own, so that a paused or cut-off master does not eat the time of the call. While
-one says nothing the others are asked who leads: the call goes to a new leader at once, and a slow one is not troubled
-twice. What follows a failure is decided by the error's `retry` alone.
+Each attempt has its own short timeout, so that a paused or partitioned master does not use up the call's deadline.
+While a master is unresponsive, the client polls the others for a new leader. It thus fails over promptly without
+resending to a leader that is merely slow. An error's `retry` attribute decides what happens next.
 
-A change gets a name, (session, sequence), and is resent under that name until its outcome is known. The masters keep
-results until `first_unacked` passes them. A call that was given up counts as finished: a late copy of it is refused by
-the masters then, and can do no harm.
+A mutation has a call ID (session, sequence) and is resent with that ID until its outcome is known. The masters keep
+each result until `first_unacked` passes it. An abandoned call counts as finished, so the masters reject a delayed
+duplicate of it.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ from dfs.net import messages as m
 from dfs.net.blocking import Channel, expect
 from dfs.net.parts import CallId
 
-ATTEMPT_TIMEOUT_S = 2.0  # of the first attempt at a master; it doubles for one that was silent
-OPINION_SHARE = 4  # after this part of an attempt's time without a word the other masters are asked, and then again
-OPINION_TIMEOUT_S = 0.25  # for one of them to say whether it leads
-CONNECT_TIMEOUT_S = 1.0  # of the first attempt, for a greeting; it doubles likewise
-RESEND_WITHIN_S = 600.0  # an unanswered change is not sent again after that: far below any session_expiry
-SILENT_S = 2.0  # a master that was silent is left out for so long, unless all are
-UNREACHABLE_GRACE_S = 5.0  # masters that all refuse connections may be restarting: ask again for so long
-BRIEF_MAX = 80  # characters about one master in an error: three of them fit on one line
-NO_LEADER = "has no leader"  # what a master without a quorum is quoted with
+ATTEMPT_TIMEOUT_S = 2.0  # for the first attempt; doubles each time the same master times out
+OPINION_SHARE = 4  # poll the other masters each time 1/4 of the attempt timeout passes without a reply
+OPINION_TIMEOUT_S = 0.25  # for each of those polls
+CONNECT_TIMEOUT_S = 1.0  # for the first connection and handshake; doubles in the same way
+RESEND_WITHIN_S = 600.0  # a mutation is not resent after this time, which is far below any session_expiry
+SILENT_S = 2.0  # an unresponsive master is skipped for this long, unless all are unresponsive
+UNREACHABLE_GRACE_S = 5.0  # keep retrying for this long when all masters refuse connections, as during a restart
+BRIEF_MAX = 80  # characters per master in an error message
+NO_LEADER = "has no leader"  # summary of a NotLeader or NoQuorum reply
 RESOLVED_HINT_KEY = "leader"  # detail of a NotLeader error: the leader's client address
 
 log = get_logger(__name__)
@@ -55,7 +55,7 @@ Send = Callable[[m.Message, Deadline], tuple[m.Message, bool]]  # as `Masters.ca
 
 
 class _Asked(NamedTuple):
-    """A call that was sent to the leader. It is waited for until `attempt`, and by nobody else until `patience`."""
+    """A request in flight to the leader. It times out at `attempt`; other masters are polled from `patience`."""
 
     address: str
     channel: Channel
@@ -65,34 +65,34 @@ class _Asked(NamedTuple):
 
 
 class _CallAttempts:
-    """What happened in one call so far: the judge between errors at its end."""
+    """The history of one call's attempts, which determines the error to raise if the call fails."""
 
     def __init__(self, asked: _Asked | None = None) -> None:
-        self.asked = asked  # the first attempt, until it is taken over
+        self.asked = asked  # the fast-path request, until the slow path takes it over
         self.started_s = time.monotonic()
-        self.started_boot_s = boot_s()  # sleep of this computer counts
-        self.is_uncertain = False  # an attempt was sent and got no clear answer: it may have an effect
-        self.pressing: DfsError | None = None  # what the leader keeps saying ("later"), if that was the last word
+        self.started_boot_s = boot_s()  # includes time spent in system suspend
+        self.is_uncertain = False  # an attempt was sent without a definite reply and may have been applied
+        self.pressing: DfsError | None = None  # the leader's retryable error, if that was the latest result
         self.repetitions = 0
         self.answered: set[str] = set()
         self.silences: dict[str, int] = {}
-        self.last_words: dict[str, str] = {}  # by address: its last answer or failure, in short
-        self.refusals: dict[str, DfsError] = {}  # by address: why it will never talk to us
+        self.last_words: dict[str, str] = {}  # by address: a summary of the latest reply or failure
+        self.refusals: dict[str, DfsError] = {}  # by address: a permanent connection error
 
     @property
     def words(self) -> str:
-        """The last word of each master, for an error."""
+        """The latest result from each master, formatted for an error message."""
         return "; ".join(f"{address}: {text}" for address, text in self.last_words.items())
 
     @property
     def leaderless(self) -> bool:
-        """Whether a master answered, and the last word of each that did was that nobody leads."""
+        """Whether at least one master replied, and all that replied last reported that there is no leader."""
         words = [self.last_words.get(address) for address in self.answered]
         return bool(words) and all(word == NO_LEADER for word in words)
 
 
 class Masters:
-    """The masters of one cluster as a client meets them. Thread-safe."""
+    """Routes requests to the masters of one cluster and tracks the leader. Thread-safe."""
 
     def __init__(
         self,
@@ -108,32 +108,32 @@ class Masters:
         self._pool = pool
         self._attempt_timeout_s = attempt_timeout_s
         self._unreachable_grace_s = unreachable_grace_s
-        self._owner = ForkGuard()  # asked before any lock: a fork leaves those held that other threads have
+        self._owner = ForkGuard()  # check before locking: a forked child inherits locks held by other threads
         self._lock = threading.Lock()
-        self._known = tuple(dict.fromkeys(addresses))  # exchanged as a whole
+        self._known = tuple(dict.fromkeys(addresses))  # replaced, never mutated
         self._leader: str | None = None
-        self._turn = 0  # whom `call_any` asks first
+        self._turn = 0  # round-robin counter of `call_any`
         self._silent_until_s: dict[str, float] = {}
-        self._asking = threading.Lock()  # held by the one thread that asks who leads
+        self._asking = threading.Lock()  # held by the thread that polls for a new leader
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All masters known by now, the configured ones first."""
+        """All known master addresses, the configured ones first."""
         return self._known
 
     def ask(self, address: str, message: m.Message, reply: type[T], deadline: Deadline) -> T:
-        """Return what the master at `address` itself answers, whoever leads."""
+        """Send one request to the master at `address`, whether or not it is the leader."""
         self._owner.check()
         with self._pool.channel(address, deadline) as channel:
             answer = exchange(channel, message, deadline)
         return expect(answer, reply)
 
     def call(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
-        """Return the leader's reply. `is_patient` false: hand out errors that say "ask the same again later".
+        """Return the leader's reply. With `is_patient=False`, raise "retry later" errors instead of retrying.
 
-        Raises the leader's error; `ConnectionFailed` when no master can be reached; `NoQuorum` when none leads until
-        the deadline; `DeadlineExceeded` when that has passed already. It or `NoQuorum` has the detail
-        `may_have_happened` when a mutation has no known outcome.
+        Raise the leader's error, `ConnectionFailed` if no master is reachable, `NoQuorum` if there is no leader by the
+        deadline, or `DeadlineExceeded`. The last two have the detail `may_have_happened` if a mutation's outcome is
+        unknown.
         """
         try:
             return expect(self.call_reporting_resends(message, deadline, is_patient=is_patient)[0], reply)
@@ -141,9 +141,9 @@ class Masters:
             raise _about(error, message) from None
 
     def call_any(self, message: m.Message, reply: type[T], deadline: Deadline) -> T:
-        """Return what any master says that may answer (a read that allows an age); the last resort is the leader.
+        """Send a stale-tolerant read to any master that can serve it, falling back to the leader.
 
-        Each call begins with another master, so that the reads of a client are spread over all.
+        The first master is chosen round-robin to spread the load.
         """
         self._owner.check()
         with self._lock:
@@ -171,7 +171,7 @@ class Masters:
     def call_reporting_resends(
         self, message: m.Message, deadline: Deadline, *, is_patient: bool = True
     ) -> tuple[m.Message, bool]:
-        """Return (the final reply, maybe an `ErrorReply`; whether an earlier attempt may have had an effect too)."""
+        """Return the final reply, possibly an `ErrorReply`, and whether an earlier attempt may have been applied."""
         self._owner.check()
         asked = self._ask_leader(message, deadline)
         if isinstance(asked, m.Message):
@@ -186,9 +186,9 @@ class Masters:
             time.sleep(min(backoff_s(story.repetitions, draw()), deadline.remaining_s()))
 
     def _ask_leader(self, message: m.Message, deadline: Deadline) -> m.Message | _Asked | None:
-        """Go the short way of nearly all calls: ask the leader over an idle connection, and return its answer.
+        """Try the fast path: send the request to the known leader over an idle connection and return the reply.
 
-        All else is left to those who repeat calls: they go on with what was sent, or begin anew (None).
+        Otherwise return the in-flight request for the retry loop to take over, or None if nothing was sent.
         """
         address = self._leader
         if address is None or address in self._silent_until_s or (channel := self._pool.take_idle(address)) is None:
@@ -197,7 +197,7 @@ class Masters:
         patience, request_id = attempt.no_later_than(patience_s), next_request_id()
         try:
             answer = channel.ask(message, m.Message, attempt, wait_s=patience_s, request_id=request_id)
-        except DfsError:  # it was not sent to its end, so nothing has happened
+        except DfsError:  # the request was not sent completely, so it had no effect
             channel.close()
             return None
         except BaseException:
@@ -213,13 +213,13 @@ class Masters:
     def _ask_round(
         self, message: m.Message, deadline: Deadline, story: _CallAttempts, *, is_patient: bool
     ) -> m.Message | None:
-        """Ask each master at most once; return the final reply, `None` when there is none yet."""
+        """Try each master at most once; return the final reply, or None if another round is needed."""
         if story.asked is not None:
             order = MasterRound(self._known, story.asked.address, ())
         else:
             order = MasterRound(self._known, self._leader, self._silent() if self._silent_until_s else ())
         while (address := order.next()) is not None and (story.asked is not None or not deadline.has_passed):
-            is_old = boot_s() - story.started_boot_s > RESEND_WITHIN_S  # sent again, it might happen twice
+            is_old = boot_s() - story.started_boot_s > RESEND_WITHIN_S  # a resend this late could be applied twice
             if is_old and story.is_uncertain and isinstance(message, m.Mutation):
                 raise self._unknown_outcome(message, story)
             answer = self._attempt(address, message, deadline, story)
@@ -227,19 +227,19 @@ class Masters:
                 if answer is not None:
                     self._note_leader(address)
                     return answer
-                if (leader := self._leader) is not None:  # it was found while this one said nothing
+                if (leader := self._leader) is not None:  # discovered by polling during this attempt
                     order.hint(leader)
                 continue
             error = answer.error()
             story.answered.add(address)
             story.last_words[address] = _brief(error)
-            if isinstance(error, DeadlineExceeded):  # its own patience was the attempt's time, not the call's
+            if isinstance(error, DeadlineExceeded):  # the master hit the attempt's deadline, not the call's
                 story.is_uncertain = True
                 self._note_silence(address, story)
                 continue
             if error.retry is Retry.NEVER or (error.retry is Retry.SAME and not is_patient):
                 return answer
-            if error.retry in (Retry.SAME, Retry.UNKNOWN):  # a call id makes the resend of an unknown outcome safe
+            if error.retry in (Retry.SAME, Retry.UNKNOWN):  # the call ID makes a resend idempotent
                 self._note_leader(address)
                 story.pressing = error
                 story.is_uncertain |= error.retry is Retry.UNKNOWN
@@ -248,13 +248,13 @@ class Masters:
         return None
 
     def _silent(self) -> list[str]:
-        """Return the masters that were silent lately."""
+        """Return the masters that recently timed out."""
         with self._lock:
             now_s = time.monotonic()
             return [address for address, until_s in self._silent_until_s.items() if until_s > now_s]
 
     def _attempt(self, address: str, message: m.Message, deadline: Deadline, story: _CallAttempts) -> m.Message | None:
-        """Return the answer of one master, `None` when it gave none; the story tells why."""
+        """Return one master's reply, or None after recording in `story` why there was none."""
         silences, started_s = story.silences.get(address, 0), time.monotonic()
         attempt = Deadline(min(deadline.at_s, started_s + attempt_timeout_s(self._attempt_timeout_s, silences)))
         story.pressing = None
@@ -269,7 +269,7 @@ class Masters:
                 channel, attempt = asked.channel, asked.attempt
             with self._pool.lent(address, channel):
                 return self._exchange(address, channel, message, attempt, asked)
-        except InvalidArgument:  # the message cannot be written: nothing was sent
+        except InvalidArgument:  # the message could not be encoded, so nothing was sent
             raise
         except DeadlineExceeded as error:
             reason = error.message
@@ -279,32 +279,34 @@ class Masters:
         except DfsError as error:
             reason = error.message
             story.last_words[address] = _brief(error)
-            if error.retry is Retry.NEVER:  # a wrong secret, a foreign version
+            if error.retry is Retry.NEVER:  # for example, a wrong secret or an incompatible version
                 story.refusals[address] = error
             self._forget_leader(address)
         story.is_uncertain |= is_sent
         log.debug("master_attempt_failed", address=address, reason=reason)
         return None
 
-    # --- while nothing is said ---------------------------------------------------------------------------
+    # --- waiting for an unresponsive master --------------------------------------------------------------
 
     def _exchange(
         self, address: str, channel: Channel, message: m.Message, attempt: Deadline, asked: _Asked | None
     ) -> m.Message:
-        """Return the answer of a master, which may have been `asked` and waited for already; raise `DeadlineExceeded`
-        when it is too late, or another master leads."""
+        """Send the request, unless it is already in flight (`asked`), and return the reply.
+
+        Raise `DeadlineExceeded` if the attempt times out or another master becomes leader.
+        """
         request_id = send_call(channel, message, attempt) if asked is None else asked.request_id
         patience_s = self._attempt_timeout_s / OPINION_SHARE
         patience = attempt.no_later_than(patience_s) if asked is None else asked.patience
         while not channel.wait_readable(patience):
             attempt.check(f"waiting for master {address}")
             if self._leads_another(address, attempt):
-                raise DeadlineExceeded(f"master {address} said nothing, and another one leads")
+                raise DeadlineExceeded(f"master {address} did not reply, and another master is the leader")
             patience = attempt.no_later_than(patience_s)
         return receive_answer(channel, message, request_id, attempt)
 
     def _leads_another(self, silent: str, attempt: Deadline) -> bool:
-        """Ask the other masters whether they lead, unless another thread does; note the one that does."""
+        """Return whether another master is the leader, polling the others unless another thread is doing so."""
         if self._asking.acquire(blocking=False):
             try:
                 for address in self.addresses:
@@ -319,7 +321,7 @@ class Masters:
                 self._asking.release()
         return self._leader not in (None, silent)
 
-    # --- what was learnt ---------------------------------------------------------------------------------
+    # --- leader tracking ---------------------------------------------------------------------------------
 
     def _note_leader(self, address: str) -> None:
         if self._leader != address or address in self._silent_until_s:
@@ -340,7 +342,7 @@ class Masters:
                 self._leader = None
 
     def _follow(self, error: DfsError, address: str, order: MasterRound) -> None:
-        """Take the hint of a master that does not lead."""
+        """Follow the leader hint in a follower's error."""
         self._forget_leader(address)
         hint = error.details.get(RESOLVED_HINT_KEY, "")
         if not hint or hint == address:
@@ -352,14 +354,14 @@ class Masters:
                 self._known = (*self._known, hint)
         order.hint(hint)
 
-    # --- the end of a call ----------------------------------------------------------------------------------
+    # --- failing a call -------------------------------------------------------------------------------------
 
     def _check_worth_repeating(self, message: m.Message, deadline: Deadline, story: _CallAttempts) -> None:
-        """Raise the error that tells the story when there is no time, or no sense, in another round."""
+        """Raise the most informative error if the deadline has passed or another round cannot succeed."""
         waited_s = time.monotonic() - story.started_s
         if not deadline.has_passed:
             if story.answered or story.silences or story.is_uncertain:
-                return  # somebody is there: it may come to itself, or a leader may be elected
+                return  # a master is running, so it may recover or a leader may be elected
             if not story.refusals and waited_s < self._unreachable_grace_s:
                 return
         if story.is_uncertain and isinstance(message, m.Mutation):
@@ -370,44 +372,44 @@ class Masters:
             if story.refusals:
                 raise next(iter(story.refusals.values()))
             if not story.last_words:
-                raise DeadlineExceeded(f"no time was left to ask a master of cluster {self._cluster!r}")
+                raise DeadlineExceeded(f"timed out before contacting a master of cluster {self._cluster!r}")
             raise ConnectionFailed(
-                f"cannot reach any master of cluster {self._cluster!r} ({story.words}); do they run "
-                f"({way_to_start(self._configured)}), and are the addresses right?",
+                f"cannot reach any master of cluster {self._cluster!r} ({story.words}); check that they are running "
+                f"({way_to_start(self._configured)}) and that the addresses are correct",
                 address=self._configured[0],
             )
         raise NoQuorum(
-            f"no quorum: no master of cluster {self._cluster!r} led for {waited_s:.1f} s ({story.words}); "
+            f"no quorum: cluster {self._cluster!r} has had no leader for {waited_s:.1f} s ({story.words}); "
             f"{self._needed}"
         )
 
     def _unknown_outcome(self, message: m.Mutation, story: _CallAttempts) -> DfsError:
-        """Return the error of a change that was sent and that nobody gave the outcome of."""
+        """Return the error for a mutation that was sent but whose outcome is unknown."""
         name, waited_s = type(message).__name__, time.monotonic() - story.started_s
         if story.leaderless and not story.pressing:
             return NoQuorum(
-                f"no quorum for {waited_s:.1f} s ({story.words}); {name} may have happened or not: {self._needed}, and "
-                "look before you repeat it",
+                f"no quorum for {waited_s:.1f} s ({story.words}); {name} may or may not have been applied: {self._needed}, "
+                "then check before retrying",
                 may_have_happened="yes",
             )
         return DeadlineExceeded(
-            f"{name} has no known outcome after {waited_s:.1f} s: it may have happened or not; look before you repeat "
-            f"it ({story.words})",
+            f"{name} has no known outcome after {waited_s:.1f} s: it may or may not have been applied; check before "
+            f"retrying ({story.words})",
             may_have_happened="yes",
         )
 
     @property
     def _needed(self) -> str:
         count = len(self._configured)
-        return f"start masters until {count // 2 + 1} of {count} run and reach each other"
+        return f"start masters until {count // 2 + 1} of {count} are running and can reach each other"
 
 
 def _brief(error: DfsError) -> str:
-    """Return the few words that a list of masters has room for."""
+    """Return a short summary of an error, for a message that lists several masters."""
     match error:
         case NotLeader() | NoQuorum():
             return NO_LEADER
-        case ConnectionFailed():  # "cannot connect to ADDRESS: nobody listens there; is the daemon running?"
+        case ConnectionFailed():  # keep only REASON of "cannot connect to ADDRESS: REASON; ADVICE"
             why = error.message.partition(": ")[2].partition(";")[0].removesuffix(" there")
             return (why or error.message)[:BRIEF_MAX]
         case _:
@@ -416,7 +418,7 @@ def _brief(error: DfsError) -> str:
 
 @dataclass(slots=True)
 class Session:
-    """`is_open`: a first call came back, so that the masters know the session; until then calls go one by one."""
+    """A client session. Calls are serialized until the first reply confirms that the masters know it (`is_open`)."""
 
     id: SessionId
     next_sequence: int = 1
@@ -424,7 +426,7 @@ class Session:
     is_open: bool = False
 
     def may_begin(self) -> bool:
-        """Return whether another call may start: the masters must know the session, and keep few results for it."""
+        """Return whether another call may start, given the masters' limit on outstanding calls per session."""
         if not self.unfinished:
             return True
         return self.is_open and self.next_sequence - min(self.unfinished) < m.OUTSTANDING_CALLS_MAX
@@ -437,10 +439,10 @@ class Session:
 
 
 class Calls:
-    """Makes mutations under call ids of one session, which is renewed when the masters forgot it. Thread-safe."""
+    """Assigns call IDs to mutations, and starts a new session when the current one expires. Thread-safe."""
 
     def __init__(self, masters: Masters) -> None:
-        self.send: Send = masters.call_reporting_resends  # a program that must outlive its processes notes calls here
+        self.send: Send = masters.call_reporting_resends  # the mount wraps this to record calls for crash recovery
         self._owner = ForkGuard()
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
@@ -452,22 +454,22 @@ class Calls:
         return self._session.id
 
     def call(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
-        """Apply the mutation that `build` makes for a call id, exactly once; return its reply or raise its error.
+        """Apply the mutation that `build` returns for a call ID exactly once; return its reply or raise its error.
 
-        `DeadlineExceeded` or `NoQuorum` with the detail `may_have_happened`: the outcome is not known.
+        `DeadlineExceeded` or `NoQuorum` with the detail `may_have_happened` means that the outcome is unknown.
         """
         self._owner.check()
         answer, session, was_resent = self._call_once(build, deadline)
         if _is_expired(answer) and not was_resent:
-            # Nothing was applied: the masters forgot an idle session, or never heard its first call.
+            # Nothing was applied: the idle session expired, or its first call never arrived.
             self._renew(session)
             answer, session, was_resent = self._call_once(build, deadline)
         if _is_expired(answer):
             self._renew(session)
             if was_resent:
                 raise DeadlineExceeded(
-                    "the masters forgot this client while the call was repeated: it may have happened or not; look "
-                    "before you repeat it",
+                    "the client's session expired while the call was retried: it may or may not have been applied; "
+                    "check before retrying",
                     may_have_happened="yes",
                 )
         return expect(answer, reply)
@@ -479,7 +481,7 @@ class Calls:
             answer, was_resent = self.send(build(call_id), deadline)
             return answer, session, was_resent
         except DfsError as error:
-            if error.may_have_happened:  # a later call of this session would let the masters forget its reply
+            if error.may_have_happened:  # a later call in this session would let the masters discard the reply
                 self._renew(session)
             raise
         finally:
@@ -503,7 +505,7 @@ class Calls:
 
 
 class Caller:
-    """Base of what calls the leader for a program, each time for at most `timeout_s`."""
+    """Base class for APIs that call the leader, with a timeout of `timeout_s` for each call."""
 
     def __init__(self, masters: Masters, calls: Calls, timeout_s: float) -> None:
         self._masters, self._calls, self._timeout_s = masters, calls, timeout_s
@@ -519,7 +521,7 @@ class Caller:
 
 
 def _about(error: DfsError, message: m.Message) -> DfsError:
-    """Return the error of a call with the files that it named, as Python's own errors have them."""
+    """Attach the request's paths to an error, as `filename` and `filename2` are attached to an `OSError`."""
     if isinstance(error, ConnectionError | TimeoutError):
         return error
     names = [getattr(message, field, None) for field in ("path", "source", "target")]

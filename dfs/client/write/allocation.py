@@ -1,11 +1,11 @@
-"""Fresh chunks to write, asked for in batches and away from servers that failed.
+"""Allocate chunks in batches, avoiding servers that failed recently.
 
-A reserve of chunks allocated ahead lets a small put ask the masters once: for its commit. A program that puts one file
-reserves nothing; one that puts many soon has a batch at hand. What is left over was promised to nobody: handles cost
-nothing, and a token that is not used expires.
+A reserve of preallocated chunks lets a small upload contact the masters only once, to commit. The batch size starts at
+one and doubles, so a program that uploads one file reserves nothing extra. Unused allocations cost nothing; their
+tokens expire.
 
-Chunks belong to no file before the commit. The masters give up those of a put that they do not hear of, so that a
-client that was killed leaves nothing for long; one that only gives up says so, and its space is back at once.
+Chunks belong to no file until the commit. The masters expire an upload that sends no keepalives, which reclaims the
+space of a killed client. A client that abandons a large upload reports that, so the space is freed immediately.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.net import messages as m
 
-RESERVE_MAX: Final = 32  # chunks set aside for one replication
-AGE_MAX_S: Final = 20.0  # an older one may be on servers that filled or died since
-TOKEN_SHARE: Final = 0.5  # of the life of a token, after which it is not worth starting with
-COMMIT_SHARE: Final = 0.25  # of the time until the commit, which may pass before the bytes are even sent
-BATCH_MAX: Final = 16  # chunks asked for at once by a put: few enough that their tokens are young when they are used
-KEPT_SIZE: Final = 8 * 1024 * 1024  # bytes; a smaller put is over, or has failed, before the masters give it up
-SHARE: Final = 0.2  # of the time for which the masters wait for a word of a put: some may be lost
-ABANDON_TIMEOUT_S: Final = 2.0  # a user who has pressed Ctrl-C waits for this; silence does the same, later
+RESERVE_MAX: Final = 32  # preallocated chunks for each replication factor
+AGE_MAX_S: Final = 20.0  # an older allocation may name servers that have since filled up or died
+TOKEN_SHARE: Final = 0.5  # discard an allocation after this fraction of its token's lifetime
+COMMIT_SHARE: Final = 0.25  # or after this fraction of the time allowed until the commit
+BATCH_MAX: Final = 16  # chunks an upload allocates at a time; few, so that their tokens are still fresh when used
+KEPT_SIZE: Final = 8 * 1024 * 1024  # bytes; a smaller upload ends before it could expire, so it needs no keepalives
+SHARE: Final = 0.2  # keepalive interval as a fraction of the expiry time, so that some may be lost
+ABANDON_TIMEOUT_S: Final = 2.0  # short, because it delays Ctrl-C; on failure the upload simply expires
 assert max(BATCH_MAX, RESERVE_MAX) <= m.ALLOCATE_COUNT_MAX
 
 log = get_logger(__name__)
@@ -51,7 +51,7 @@ class _Shelf:
 
 
 class ChunkReserve:
-    """Chunks allocated ahead, shared by all puts of a client. Thread-safe."""
+    """Preallocated chunks, shared by all uploads of a client. Thread-safe."""
 
     def __init__(self, masters: Masters, health: ServerHealth) -> None:
         self.masters = masters
@@ -59,7 +59,7 @@ class ChunkReserve:
         self._owner = ForkGuard()
         self._lock = threading.Lock()
         self._shelves: dict[int, _Shelf] = {}  # by replication
-        self._inline_sizes: dict[int, int] = {}  # likewise: what the masters said last of `inline_size_max`
+        self._inline_sizes: dict[int, int] = {}  # by replication: the latest `inline_size_max` from the masters
         self.keeper = Keeper(masters)
 
     def chunk_size(self, replication: int, deadline: Deadline) -> int:
@@ -71,7 +71,7 @@ class ChunkReserve:
             return shelf.chunk_size
 
     def take(self, replication: int, deadline: Deadline) -> WriteTarget:
-        """Return a chunk that is not on servers which failed lately, if possible."""
+        """Return an allocated chunk, avoiding recently failed servers if possible."""
         shelf = self._shelf(replication)
         with shelf.lock:
             now_s = boot_s()
@@ -82,20 +82,20 @@ class ChunkReserve:
                 if now_s < target.fresh_until_s and not target.is_on(bad):
                     return target
             if had_any:
-                shelf.batch = 1  # what was set aside was of no use: begin modestly again
+                shelf.batch = 1  # the reserve went unused, so restart with the smallest batch
             self._refill(shelf, replication, deadline)
             return shelf.ready.popleft()
 
     def inline_size_max(self, replication: int) -> int:
-        """Return the size up to which the masters take a chunk with its commit, 0 when they take none."""
+        """Return the maximum size of a chunk sent inline with its commit; 0 if the masters accept none."""
         return self._inline_sizes.get(replication, 0)
 
     def refuse_inline(self) -> None:
-        """Hear that they take none, until they say otherwise."""
+        """Stop sending inline chunks until an allocation reply allows them again."""
         self._inline_sizes.clear()
 
     def forget(self) -> None:
-        """Hear that the masters did not take a chunk any more: what was set aside with it is as old."""
+        """Discard the reserve after the masters rejected a commit, because its chunks may have expired too."""
         with self._lock:
             shelves = [*self._shelves.values()]
         for shelf in shelves:
@@ -109,7 +109,7 @@ class ChunkReserve:
             return self._shelves.setdefault(replication, _Shelf())
 
     def _refill(self, shelf: _Shelf, replication: int, deadline: Deadline) -> None:
-        """Ask for a batch, twice as many as the last time; raise as the masters do."""
+        """Allocate a batch and double the next batch size. Errors from the masters propagate."""
         bad = tuple(self.health.bad(time.monotonic()))
         wanted = m.Allocate(shelf.batch, replication, is_kept=True)
         shelf.chunk_size, targets = self.allocate(wanted, [bad], deadline)
@@ -119,8 +119,11 @@ class ChunkReserve:
     def allocate(
         self, wanted: m.Allocate, exclusions: Iterable[Sequence[ServerId]], deadline: Deadline
     ) -> tuple[int, list[WriteTarget]]:
-        """Return the chunk size and new chunks, without the first of `exclusions` that leaves enough servers, else on
-        any: better a server that failed a moment ago than none."""
+        """Return the chunk size and newly allocated chunks.
+
+        Use the first of `exclusions` that leaves enough servers. If none does, exclude nothing: a server that failed
+        recently is better than no server.
+        """
         asked_s = boot_s()
         reply: m.AllocateReply | None = None
         for excluded in dict.fromkeys(tuple(servers[: m.EXCLUDE_MAX]) for servers in exclusions if servers):
@@ -131,23 +134,21 @@ class ChunkReserve:
         if reply is None:
             reply = self.masters.call(wanted, m.AllocateReply, deadline)
         if not reply.chunks or reply.chunk_size <= 0:
-            raise ProtocolError(
-                "a master allocated no chunk where at least one was asked for; is it of another version?"
-            )
+            raise ProtocolError("a master allocated no chunks; check that its version matches")
         self._inline_sizes[wanted.replication] = reply.inline_size_max
         age_max_s = min(AGE_MAX_S, COMMIT_SHARE * reply.commit_within_s, TOKEN_SHARE * reply.write_within_s)
         times = asked_s + age_max_s, asked_s + reply.commit_within_s, reply.keep_within_s
         servers, targets = reply.servers, []
         for chunk in reply.chunks:
             if not chunk.chain or not all(0 <= index < len(servers) for index in chunk.chain):
-                raise ProtocolError("a master allocated a chunk with an impossible chain; is it of another version?")
+                raise ProtocolError("a master returned an invalid replication chain; check that its version matches")
             chain = tuple(servers[index] for index in chunk.chain)
             targets.append(WriteTarget(chunk.handle, chunk.token, chain, *times))
         return reply.chunk_size, targets
 
 
 class Keeper:
-    """Tells the masters from time to time which uploads go on, in one thread for all of a client. Thread-safe."""
+    """Sends keepalives for all running uploads of a client from one thread. Thread-safe."""
 
     def __init__(self, masters: Masters) -> None:
         self._masters = masters
@@ -169,7 +170,7 @@ class Keeper:
             self._changed.notify_all()
 
     def _speak(self, every_s: float) -> None:
-        """Speak for all uploads until there is none: the root of a thread."""
+        """Send keepalives until no upload remains (thread entry point)."""
         try:
             while True:
                 with self._changed:
@@ -191,12 +192,12 @@ class Keeper:
         except Conflict as error:
             upload.lost = error
             self.remove(first)
-        except DfsError as error:  # the next word may get through
+        except DfsError as error:  # the next keepalive may succeed
             log.info("put_not_kept", first=first, code=error.code, reason=error.message)
 
 
 class Allocator:
-    """The source of chunks of one upload: the first comes from the reserve, a small put needs no other. Thread-safe."""
+    """Allocates the chunks of one upload, taking the first from the reserve. Thread-safe."""
 
     def __init__(self, reserve: ChunkReserve, replication: int, timeout_s: float) -> None:
         self._reserve = reserve
@@ -205,14 +206,14 @@ class Allocator:
         self._lock = threading.Lock()
         self._ready: deque[WriteTarget] = deque()
         self._batch = 1
-        self._expected: int | None = None  # chunks that will be needed in all, when known
+        self._expected: int | None = None  # total chunks needed, if known
         self._asked = 0
         self._chunk_size = 0
-        self._first: WriteTarget | None = None  # of all chunks: the masters know the put by it
-        self._is_kept = False  # the masters are kept waiting for this upload
-        self._is_long = False  # and it has stored so much that they shall hear when it fails
-        self.lost: Conflict | None = None  # the masters gave it up: nothing that it stored can be committed
-        self._failure: DfsError | None = None  # of the last one that asked: whoever waited for it hears the same
+        self._first: WriteTarget | None = None  # the first chunk, which identifies the upload to the masters
+        self._is_kept = False  # keepalives are being sent
+        self._is_long = False  # large enough to report to the masters if it is abandoned
+        self.lost: Conflict | None = None  # set when the masters expired the upload; it can no longer be committed
+        self._failure: DfsError | None = None  # the last allocation error, shared with threads that waited
 
     def chunk_size(self) -> int:
         """Return the cluster's chunk size."""
@@ -224,17 +225,17 @@ class Allocator:
 
     @property
     def inline_size_max(self) -> int:
-        """Return the size up to which a chunk may travel with its commit, 0 when none may."""
+        """The maximum size of a chunk sent inline with its commit; 0 if the masters accept none."""
         return self._reserve.inline_size_max(self._replication)
 
     def expect(self, count: int) -> None:
-        """Note that `count` chunks will be needed in all: no more than that are set aside for this upload."""
+        """Record that the upload needs `count` chunks in total, so that no more are allocated ahead."""
         with self._lock:
             self._expected = count
 
     def take(self, failed: Collection[ServerId] = ()) -> WriteTarget:
-        """Return a chunk, if possible not on the servers in `failed` and not on those that failed lately."""
-        deadline = Deadline.after(self._timeout_s)  # covers the wait for another thread that asks already
+        """Return an allocated chunk, avoiding the servers in `failed` and recently failed ones if possible."""
+        deadline = Deadline.after(self._timeout_s)  # includes waiting for another thread's allocation
         with self._lock:
             if self._failure is not None and deadline.has_passed:
                 raise self._failure
@@ -262,15 +263,15 @@ class Allocator:
         self._batch = min(BATCH_MAX, self._batch * 2)
         first = self._first.handle if self._first is not None else ChunkHandle(b"")
         wanted = m.Allocate(count, self._replication, is_kept=True, first=first)
-        exclusions = [*failed, *(excluded - set(failed))], [*failed]  # who failed for this chunk comes last
+        # Servers that failed this chunk are the last resort.
+        exclusions = [*failed, *(excluded - set(failed))], [*failed]
         self._chunk_size, targets = self._reserve.allocate(wanted, exclusions, deadline)
         self._asked += len(targets)
         self._ready.extend(targets)
         return self._ready.popleft()
 
     def keep(self, length: int, *, waits: bool = False) -> None:
-        """Let the masters wait for this upload from now on, when a chunk of `length` bytes says that it may be long, or
-        when its commit `waits` for that of others."""
+        """Start keepalives if a chunk of `length` bytes suggests a long upload, or the commit `waits` for others."""
         with self._lock:
             is_long = length >= min(self._chunk_size or KEPT_SIZE, KEPT_SIZE)
             if (is_long or waits) and self._first is not None and self._first.keep_within_s:
@@ -279,24 +280,23 @@ class Allocator:
                 self._is_kept, self._is_long = True, self._is_long or is_long
 
     def check_commit_time(self) -> None:
-        """Raise `DeadlineExceeded` when the masters may hold the first chunks for garbage by now, `Conflict` when they
-        gave the upload up."""
+        """Raise `DeadlineExceeded` if the commit deadline has passed, or `Conflict` if the upload has expired."""
         if self.lost is not None:
             raise self.lost
         if self._first is not None and boot_s() >= self._first.commit_until_s:
             raise DeadlineExceeded(
-                "storing took longer than the masters keep chunks that belong to no file; nothing was stored: try "
-                "again over a faster connection, or in smaller files"
+                "the upload took longer than the masters keep uncommitted chunks; nothing was stored: retry over a "
+                "faster connection, or with smaller files"
             )
 
     def end(self, *, is_abandoned: bool) -> None:
-        """Hear that the upload is over. What it leaves without a file goes, that of a short one after some minutes."""
+        """Stop the keepalives. An abandoned large upload is freed immediately; a small one expires within minutes."""
         with self._lock:
             is_kept, first = self._is_kept, self._first
         if not is_kept or first is None:
             return
         self._reserve.keeper.remove(first.handle)
-        if is_abandoned and self._is_long:  # the masters give back the space of all that was not committed
+        if is_abandoned and self._is_long:  # ask the masters to free the uncommitted chunks
             with contextlib.suppress(DfsError):
                 message = m.AbandonWrites(first.handle)
                 deadline = Deadline.after(min(ABANDON_TIMEOUT_S, self._timeout_s))

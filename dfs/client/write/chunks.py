@@ -1,13 +1,12 @@
-"""Store one chunk on all its servers, by one attempt, and tell who is to blame when that fails.
+"""Make one attempt to store a chunk on all of its servers, and identify the failed servers on an error.
 
-A large chunk goes to the head of its chain in pieces, which each server passes on. A small one waits longer for three
-servers to be woken one after the other than for its bytes to travel, so the writer sends it to all of them at once: for
-up to `FAN_OUT_SIZE_MAX` that is cheaper than it costs the writer's network. The promise is the same: the call returns
-when all servers have the chunk on disk. What some stored of a chunk that failed belongs to no file and is collected as
-garbage (docs/internals/small-files.md).
+A large chunk is streamed to the head of its chain, and each server forwards it to the next. For a chunk of up to
+`FAN_OUT_SIZE_MAX`, the latency of those hops exceeds the transfer time, so the client sends it to all servers in
+parallel. Either way, a write returns only when all servers have the chunk on disk. Replicas left by a failed attempt
+belong to no file and are garbage collected (docs/internals/small-files.md).
 
-There is no limit on the whole time of a transfer: it may go on as long as it makes progress. A server that makes none
-is left for another one within the time that the caller allows.
+A write has no overall deadline. A server that stalls is abandoned early enough to try another within the caller's
+timeout.
 """
 
 from __future__ import annotations
@@ -32,23 +31,23 @@ from dfs.net import messages as m
 from dfs.net.blocking import Channel, expect
 from dfs.net.parts import NewChunk, ServerInfo
 
-WRITE_STALL_S = 15.0  # a server that takes nothing for so long is given up; longer than a chain's own patience
-FINISH_TIMEOUT_S = 10.0  # for fsync and publishing, and in addition:
-FINISH_SPEED_MIN = 4 * 1024 * 1024  # bytes per second that the slowest disk is expected to sync
-FAN_OUT_SIZE_MAX = BLOCK_SIZE  # bytes; above it a writer's network matters more than the wait
+WRITE_STALL_S = 15.0  # fail after this long without progress; longer than the timeouts within a chain
+FINISH_TIMEOUT_S = 10.0  # for fsync and publishing the replica, plus `sync_s` of its length
+FINISH_SPEED_MIN = 4 * 1024 * 1024  # bytes per second that the slowest disk is expected to fsync
+FAN_OUT_SIZE_MAX = BLOCK_SIZE  # bytes; above this, the client's bandwidth matters more than the chain's latency
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class WriteTarget:
-    """An allocated chunk: who is to store it, in chain order, and how long it is good for."""
+    """An allocated chunk: its write token, its servers in chain order, and its expiry times."""
 
     handle: ChunkHandle
     token: bytes
     chain: tuple[ServerInfo, ...]
-    fresh_until_s: float = math.inf  # of `boot_s`, as the next: the masters count on while this computer sleeps
-    commit_until_s: float = math.inf  # it is garbage then, unless it belongs to a file
+    fresh_until_s: float = math.inf  # both times use `boot_s`, because allocations also age during system suspend
+    commit_until_s: float = math.inf  # an uncommitted chunk is garbage after this time
     keep_within_s: int = 0  # as in AllocateReply
 
     def is_on(self, servers: Collection[ServerId]) -> bool:
@@ -57,18 +56,20 @@ class WriteTarget:
 
 
 class ChunkSource(Protocol):
-    """The bytes of a chunk; they can be had as often as they are asked for."""
+    """The data of a chunk, which can be read repeatedly for retries."""
 
     @property
     def length(self) -> int: ...
 
     def pieces(self) -> Iterator[memoryview]:
-        """Yield all bytes in pieces of whole blocks, but for the last; each is valid until the next. A chunk of up to
-        STORE_SIZE_MAX bytes is one piece."""
+        """Yield the data in pieces, each valid until the next.
+
+        All pieces but the last are whole blocks. A chunk of up to `STORE_SIZE_MAX` bytes is one piece.
+        """
 
 
 class ChunkNotWritten(Exception):
-    """One attempt at writing a chunk failed; `failed` are the servers to leave out. Never leaves dfs.client."""
+    """A write attempt failed; `failed` lists the servers to exclude from the retry. Internal to dfs.client."""
 
     def __init__(self, error: DfsError, failed: tuple[ServerInfo, ...]) -> None:
         super().__init__(str(error))
@@ -77,10 +78,10 @@ class ChunkNotWritten(Exception):
 
 
 class ChunkWriter:
-    """Thread-safe; shared by all uploads of a client, so that they learn of bad servers from each other."""
+    """Writes chunks. Thread-safe; all uploads of a client share it and its record of server health."""
 
     def __init__(self, pool: ChannelPool, health: ServerHealth, timeout_s: float = math.inf) -> None:
-        """`timeout_s`: for which the caller allows that nothing happens."""
+        """Create a writer. `timeout_s` is the caller's limit on time without progress."""
         self._pool = pool
         self._health = health
         self._timeout_s = timeout_s
@@ -88,9 +89,9 @@ class ChunkWriter:
     def write(
         self, target: WriteTarget, source: ChunkSource, reached: Callable[[int], None], cancellation: Cancellation
     ) -> NewChunk:
-        """Store one chunk by one attempt; raise `ChunkNotWritten`. Errors of `source` pass through.
+        """Make one attempt to store a chunk; raise `ChunkNotWritten` on failure. Errors of `source` propagate.
 
-        `reached` is told the number of bytes sent so far.
+        `reached` is called with the number of bytes sent so far.
         """
         try:
             if source.length > FAN_OUT_SIZE_MAX:
@@ -113,7 +114,7 @@ class ChunkWriter:
     ) -> NewChunk:
         rest = tuple(server.address for server in target.chain[1:])
         stall_s = self._patience_s(WRITE_STALL_S)
-        with ExitStack() as stack:  # errors of the source pass as they are, those of the chain as ChunkNotWritten
+        with ExitStack() as stack:  # source errors propagate unchanged; chain errors become ChunkNotWritten
             with _chain_errors(target, stall_s):
                 connect = Deadline.after(self._patience_s(CONNECT_TIMEOUT_S))
                 lent = self._pool.channel(target.chain[0].address, connect, bulk=True)
@@ -127,7 +128,7 @@ class ChunkWriter:
                     channel.send(m.WriteChunk(target.handle, target.token, rest), Deadline.after(stall_s))
                 last, data = _send_pieces(channel, target, source, reached, cancellation, stall_s), None
             finish_s = self._patience_s(FINISH_TIMEOUT_S) + sync_s(source.length)
-            finish = Deadline.after(finish_s)  # the chain shares it out
+            finish = Deadline.after(finish_s)  # the servers divide this time among themselves
             with _chain_errors(target, finish_s, channel):
                 channel.send(last, finish, payload=data)
                 servers = expect(channel.receive(finish).message, m.WriteChunkReply).servers
@@ -139,7 +140,7 @@ class ChunkWriter:
         connect = Deadline.after(self._patience_s(CONNECT_TIMEOUT_S))
         finish = Deadline.after(self._patience_s(FINISH_TIMEOUT_S))
         channels: list[Channel] = []
-        with ExitStack() as stack:  # after a failure it closes the channels on which an answer is still to come
+        with ExitStack() as stack:  # on failure, closes the channels that still have a reply pending
             for server in target.chain:
                 with _server_errors(server):
                     channel = self._pool.take(server.address, connect, bulk=True)
@@ -152,7 +153,7 @@ class ChunkWriter:
                         reply = expect(channel.receive(finish).message, m.WriteChunkReply)
                         if reply.servers != (server.server_id,):
                             raise ChainBroken(
-                                f"chunk {id_text(target.handle)} was acknowledged by another server than the one at "
+                                f"chunk {id_text(target.handle)} was acknowledged by a server other than the one at "
                                 f"{server.address}",
                                 failed=server.address,
                             )
@@ -166,12 +167,12 @@ class ChunkWriter:
 
 
 def sync_s(length: int) -> float:
-    """Return how long the slowest disk may take for so many bytes."""
+    """Return the time allowed for the slowest disk to fsync `length` bytes."""
     return length / FINISH_SPEED_MIN
 
 
 def _in_one_message(target: WriteTarget, rest: tuple[str, ...], source: ChunkSource) -> tuple[m.StoreChunk, memoryview]:
-    """Return what stores a small chunk at a server and those at `rest` after it, and its payload."""
+    """Return the request and payload that store a small chunk on a server and forward it to `rest`."""
     (data,) = source.pieces()
     checksums = block_checksums(data)
     return m.StoreChunk(target.handle, target.token, rest, checksums, combine_blocks(checksums, len(data))), data
@@ -185,7 +186,7 @@ def _send_pieces(
     cancellation: Cancellation,
     stall_s: float,
 ) -> m.FinishChunk:
-    """Send the data of a chunk, each piece within `stall_s`; return what ends it."""
+    """Send a chunk's data, each piece within `stall_s`; return the `FinishChunk` message to send next."""
     checksums = bytearray()
     sent = 0
     for piece in source.pieces():
@@ -193,7 +194,7 @@ def _send_pieces(
         listed = block_checksums(piece)
         checksums += listed
         with _chain_errors(target, stall_s, channel):
-            if channel.wait_readable(Deadline(0.0)):  # nothing is due yet: it can only be an error
+            if channel.wait_readable(Deadline(0.0)):  # a reply this early can only be an error
                 expect(channel.receive(Deadline.after(stall_s)).message, m.WriteChunkReply)
                 raise ProtocolError(f"{channel.address} acknowledged a chunk before its end")
             channel.send(m.WriteData(listed), Deadline.after(stall_s), payload=piece)
@@ -204,12 +205,12 @@ def _send_pieces(
 
 @contextmanager
 def _server_errors(server: ServerInfo) -> Iterator[None]:
-    """Turn every error of one of several servers into `ChunkNotWritten`."""
+    """Convert an error from one server of a parallel write to `ChunkNotWritten`."""
     try:
         yield
     except DfsError as error:
         reason, failed = error, blamed(error, (server,))
-        if not isinstance(error, m.ABOUT_THE_CHUNK):  # others may do what this one cannot, whatever the reason is
+        if not isinstance(error, m.ABOUT_THE_CHUNK):  # the error is specific to this server, so others may succeed
             text = f"chunk server {server.address} did not store the chunk: {error.message}"
             reason = ChainBroken(text, failed=server.address)
         raise ChunkNotWritten(reason, failed) from None
@@ -217,7 +218,7 @@ def _server_errors(server: ServerInfo) -> Iterator[None]:
 
 @contextmanager
 def _chain_errors(target: WriteTarget, stall_s: float, channel: Channel | None = None) -> Iterator[None]:
-    """Turn every error of the chain into `ChunkNotWritten`; a lost `channel` may still hold the reason."""
+    """Convert a chain error to `ChunkNotWritten`, preferring an error reply still readable on `channel`."""
     try:
         yield
     except DfsError as error:
@@ -228,7 +229,7 @@ def _chain_errors(target: WriteTarget, stall_s: float, channel: Channel | None =
 
 
 def _last_words(channel: Channel) -> DfsError | None:
-    """Return the error that the peer sent before it closed the connection, if that came through."""
+    """Return the error that the peer sent before closing the connection, if it arrived."""
     try:
         deadline = Deadline.after(0.2)
         if channel.wait_readable(deadline):
@@ -246,6 +247,6 @@ def _check_servers(servers: tuple[ServerId, ...], target: WriteTarget) -> None:
     ]
     if wrong or len(servers) != len(target.chain):
         raise ChainBroken(
-            f"chunk {id_text(target.handle)} was acknowledged by other servers than those of its chain",
+            f"chunk {id_text(target.handle)} was acknowledged by servers other than those of its chain",
             failed=",".join(wrong),
         )

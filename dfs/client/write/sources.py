@@ -1,4 +1,4 @@
-"""What programs give to be stored, and where they want to have what is fetched."""
+"""Validate and normalize the upload sources and download targets that callers pass."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from dfs.checksum import Buffer
 from dfs.client.packs import HeldItem, PackItem
 from dfs.errors import InvalidArgument
 
-Source = str | PathLike[str] | Buffer | BinaryIO  # a local file by its name, the content itself, or a stream
+Source = str | PathLike[str] | Buffer | BinaryIO  # a local file name, the content itself, or a binary stream
 Target = str | PathLike[str] | BinaryIO
 
 
 def named(target: Target) -> Path | BinaryIO:
-    """Return where bytes are to go: a local path or a stream; raise `InvalidArgument`."""
+    """Return a download target as a local path or a binary stream; raise `InvalidArgument` for other types."""
     if isinstance(target, str | PathLike):
         return Path(target)
     _check_binary(target, "write")
@@ -24,7 +24,7 @@ def named(target: Target) -> Path | BinaryIO:
 
 
 def opened(source: Source) -> Path | BinaryIO:
-    """Return where bytes come from: a local path or a stream; raise `InvalidArgument`."""
+    """Return an upload source as a local path or a binary stream; raise `InvalidArgument` for other types."""
     if isinstance(source, str | PathLike):
         return Path(source)
     if isinstance(source, bytes | bytearray | memoryview):
@@ -34,12 +34,12 @@ def opened(source: Source) -> Path | BinaryIO:
 
 
 def pack_item(source: Source, path: str) -> PackItem:
-    """Return a source as one of many that are packed."""
+    """Convert a source to an item for `put_many`; raise `InvalidArgument` for a stream."""
     if isinstance(source, bytes | bytearray | memoryview):
         return HeldItem(Path(path), path, source)
     if isinstance(source, str | PathLike):
         return PackItem(Path(source), path)
-    raise InvalidArgument(f"{source!r}: many files are given as bytes or by their names; put a stream by itself")
+    raise InvalidArgument(f"{source!r}: put_many accepts only bytes and local file names; use put for a stream")
 
 
 def _check_binary(stream: object, call: str) -> None:

@@ -1,6 +1,6 @@
-"""From local bytes to a file: store chunks, in parallel and again where a chain failed, then commit them at once.
+"""Upload a file: store its chunks in parallel, retry failed chains, then commit all chunks atomically.
 
-An upload that stops before its commit leaves garbage that the masters collect (dfs.client.write.allocation).
+The chunks of an upload that stops before its commit are garbage collected (dfs.client.write.allocation).
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind, NewChunk, NewExtent, PackedFile
 
 T = TypeVar("T", bound=m.Message)
-Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # what makes stored chunks a part of a file
-NO_CALL = CallId(SessionId(b""), 0, 0)  # of a commit that is not sent yet
-CHUNK_TRIES_MIN = 6  # chains tried for one chunk
-RESTART_S = 10.0  # in which chunk servers that all refuse may have been started again
-GIVEN_UP = "given_up"  # the detail of a conflict: the masters no longer waited for the commit
-INLINE = "inline"  # the detail of a refusal: the masters take no more chunks with commits
-CHECK_FIRST_SIZE = 1024 * 1024  # bytes; before storing more than that it is asked whether the name may be taken
+Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # the mutations that add stored chunks to a file
+NO_CALL = CallId(SessionId(b""), 0, 0)  # placeholder until the commit is sent
+CHUNK_TRIES_MIN = 6  # minimum number of chains tried before failing early
+RESTART_S = 10.0  # keep retrying for this long when all chunk servers refuse, as during a restart
+GIVEN_UP = "given_up"  # detail of a Conflict: the upload expired before its commit
+INLINE = "inline"  # detail of a LimitExceeded: the masters accept no more inline chunks
+CHECK_FIRST_SIZE = 1024 * 1024  # bytes; a larger upload first checks the path and the quota
 
 log = get_logger(__name__)
 
 
 class Part(ChunkSource, Protocol):
-    """A chunk in the making, and its place in the file."""
+    """The data of a chunk to upload, with its file offset."""
 
     @property
     def offset(self) -> int: ...
@@ -52,7 +52,7 @@ class Part(ChunkSource, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """One chunk of a source that is there."""
+    """A chunk whose data is completely available."""
 
     offset: int
     length: int
@@ -60,7 +60,7 @@ class _Part:
 
 
 class Upload(Caller):
-    """Stores sources. Thread-safe; holds nothing between calls but the reserve of chunks."""
+    """Uploads files. Thread-safe; the chunk reserve is the only state kept between calls."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class Upload(Caller):
         super().__init__(masters, calls, timeout_s)
         self._writer = writer
         self._reserve = reserve
-        self._parallel = min(2, parallel)  # chunks at once; each is sent to several servers
+        self._parallel = min(2, parallel)  # concurrent chunks; each already involves several servers
 
     def store(
         self,
@@ -85,10 +85,14 @@ class Upload(Caller):
         *,
         is_looked_up: bool = False,
     ) -> FileStatus:
-        """Store a source in new chunks, then commit them by `commit`, which lacks only them; a file once more when the
-        masters gave them up. `is_looked_up`: a moment ago the name was free, or that of a file to replace."""
+        """Store a source in new chunks and commit them, using `commit` as the template of the request.
+
+        If the upload expires, a regular file is uploaded once more. `is_looked_up` means that a recent `stat` found the
+        path free or replaceable.
+        """
         meter = Meter(progress)
-        if (content := _small(source, self._reserve.inline_size_max(replication))) is not None:  # as most often
+        # Fast path for inline files.
+        if (content := _small(source, self._reserve.inline_size_max(replication))) is not None:
             meter.advance(len(content))
             return self.finish(commit, (_inline_chunk(content),))
         if isinstance(commit, m.AppendExtents):
@@ -102,7 +106,7 @@ class Upload(Caller):
                 with self._allocator(replication) as allocator:
                     chunks = self._chunks(source, commit.path, allocator, check, meter)
                     return self.finish(commit, chunks)
-            except errors.Conflict as error:  # this computer slept, or was cut off, for minutes
+            except errors.Conflict as error:  # the client was suspended or partitioned for minutes
                 if is_last or GIVEN_UP not in error.details or not isinstance(source, Path) or not source.is_file():
                     raise
                 log.warning("put_given_up", path=commit.path, effect="the bytes are stored again")
@@ -110,15 +114,14 @@ class Upload(Caller):
         raise AssertionError("the last round returns or raises")
 
     def begin(self, commit: Commit, replication: int, size: int) -> Allocator:
-        """Return the source of chunks of a file that is written bit by bit; the caller ends it. Raise what the commit
-        of `size` bytes would raise by now."""
+        """Check that a commit of `size` bytes could succeed, and return an allocator, which the caller must end."""
         if isinstance(commit, m.AppendExtents):
             replication = self._goal(commit)
         self._check(commit, size, replication, is_looked_up=False)
         return Allocator(self._reserve, replication, self._timeout_s)
 
     def finish(self, commit: Commit, chunks: tuple[NewChunk, ...]) -> FileStatus:
-        """Make stored chunks the content that `commit` lacks."""
+        """Commit stored chunks, using `commit` as the template of the request."""
         extents = tuple(NewExtent(index, 0, chunk.length) for index, chunk in enumerate(chunks))
         return self._commit(replace(commit, extents=extents), chunks, m.StatReply).status
 
@@ -132,7 +135,7 @@ class Upload(Caller):
         overwrite: bool,
         parents: bool = False,
     ) -> dict[int, errors.DfsError]:
-        """Store many small files that lie in `data` as one chunk; return what failed, by its place in `files`."""
+        """Store `data` as one chunk and commit the small files in it; return the errors by index in `files`."""
         chunks: tuple[NewChunk, ...] = ()
         if data:
             name = f"{files[0].path} and {len(files) - 1} more files"
@@ -144,12 +147,12 @@ class Upload(Caller):
     def finish_together(
         self, chunks: tuple[NewChunk, ...], files: tuple[PackedFile, ...], replication: int, *, parents: bool
     ) -> None:
-        """Make stored chunks the content of files, of all or of none."""
+        """Commit the stored chunks of several files atomically."""
         commit = m.CommitTogether(NO_CALL, (), files, replication, overwrite=True, parents=parents)
         self._commit(commit, chunks, m.CommitManyReply)
 
     def store_pack(self, data: memoryview, name: str, replication: int, cancellation: Cancellation) -> NewChunk:
-        """Store bytes as one chunk; `name` says in errors what they are."""
+        """Store `data` as one chunk; `name` describes it in error messages."""
         if len(data) <= self._reserve.inline_size_max(replication):
             return _inline_chunk(bytes(data))
 
@@ -160,7 +163,7 @@ class Upload(Caller):
             return self.store_part(_Part(0, len(data), pieces), name, allocator, lambda _sent: None, cancellation)
 
     def _store_refused(self, chunk: NewChunk, replication: int) -> NewChunk:
-        """Store a chunk on chunk servers that the masters did not take with its commit."""
+        """Store a chunk on chunk servers after the masters refused it as an inline chunk."""
         part = _Part(0, chunk.length, lambda: iter((memoryview(chunk.content),)))
         with self._allocator(replication) as allocator:
             return self.store_part(
@@ -169,7 +172,7 @@ class Upload(Caller):
 
     @contextmanager
     def _allocator(self, replication: int) -> Iterator[Allocator]:
-        """Lend the source of chunks of one upload; what is stored when the block fails will never be committed."""
+        """Yield an allocator for one upload, and abandon the upload if the block raises."""
         allocator = Allocator(self._reserve, replication, self._timeout_s)
         try:
             yield allocator
@@ -181,10 +184,10 @@ class Upload(Caller):
     def _commit(
         self, commit: Commit | m.CommitMany | m.CommitTogether, chunks: tuple[NewChunk, ...], reply: type[T]
     ) -> T:
-        """Make chunks a part of files, exactly once; raise as the masters do. `commit` lacks only them."""
+        """Send `commit` with `chunks` exactly once. If inline chunks are refused, store them and commit again."""
         try:
             return self._change(lambda call: replace(commit, call=call, chunks=chunks), reply)
-        except errors.Conflict:  # it may be that the chunks are too old by the masters' clock, which may have been set
+        except errors.Conflict:  # the chunks may have expired, for example after a step of the masters' clock
             self._reserve.forget()
             raise
         except errors.LimitExceeded as error:
@@ -196,8 +199,11 @@ class Upload(Caller):
         return self._commit(commit, tuple(stored), reply)
 
     def _goal(self, commit: Commit | m.CommitMany | m.CommitTogether) -> int:
-        """Return how many servers are to have what a commit brings: of a file that is there as many as have the rest,
-        whatever this client's own files get. Else it would be lost with fewer of them."""
+        """Return the replication for a commit's chunks.
+
+        Data added to an existing file uses that file's replication, not the client's default, so that it is as durable
+        as the rest of the file.
+        """
         if not isinstance(commit, m.AppendExtents | m.WriteRange):
             return commit.replication
         path = commit.path
@@ -222,7 +228,7 @@ class Upload(Caller):
                 if opened.size > CHECK_FIRST_SIZE:
                     check(opened.size)
                 parts, window = _file_parts(opened, allocator, path), 2 * self._parallel
-            else:  # its chunks are kept in memory: no more of them than are being sent
+            else:  # a stream's chunks are buffered in memory, so do not read ahead
                 parts, window = _stream_parts(opened, allocator, path, check), self._parallel
             chunks = tuple(in_order(store, parts, cancellation, workers=self._parallel, window=window))
             if isinstance(opened, SourceFile):
@@ -240,10 +246,10 @@ class Upload(Caller):
         *,
         may_be_inline: bool = True,
     ) -> NewChunk:
-        """Store one chunk, under a new handle and on other servers for each try; a small one goes with its commit.
+        """Store one chunk, retrying with a new handle on other servers. Return a small chunk inline instead.
 
-        Give up when nothing was sent for `timeout_s` in all tries together, and the time that disks may take; earlier
-        when all servers refuse.
+        Fail when the time without progress, summed over all attempts, exceeds the timeout plus the fsync allowance.
+        Fail earlier if all servers keep refusing.
         """
         if may_be_inline and part.length <= allocator.inline_size_max:
             (content,) = map(bytes, part.pieces())
@@ -282,10 +288,10 @@ class Upload(Caller):
                 )
             time.sleep(backoff_s(len(stories), draw()))
 
-    # --- asking before storing much -------------------------------------------------------------------------
+    # --- checks before a large upload -----------------------------------------------------------------------
 
     def _check(self, commit: Commit, size: int, replication: int, *, is_looked_up: bool) -> None:
-        """Raise what the commit of so many bytes would raise; it still has the last word."""
+        """Raise early if a commit of `size` bytes would fail. The commit itself checks again."""
         path, growth, parents = commit.path, size * max(1, replication), False
         match commit:
             case m.CommitFile():
@@ -295,25 +301,27 @@ class Upload(Caller):
                     raise errors.IsADirectory(f"{path!r} is a directory; give the name of a file in it").about(path)
                 if old is not None and not commit.overwrite:
                     raise errors.AlreadyExists(
-                        f"{path!r} exists already; allow overwriting, or choose another name"
+                        f"{path!r} already exists; allow overwriting, or choose another name"
                     ).about(path)
                 growth -= old.stored_size if old else 0
             case m.WriteRange():
                 old = self._stat(path)
                 if old.kind is Kind.DIRECTORY:
                     raise errors.IsADirectory(f"{path!r} is a directory; only files can be written to").about(path)
-                growth -= (old.size - commit.offset) * replication  # so much lies over old bytes
+                growth -= (old.size - commit.offset) * replication  # these bytes overwrite existing data
         try:
             self._check_quota(path, growth, parents=parents)
         except errors.QuotaExceeded:
             if not is_looked_up:
                 raise
-            # what is replaced gives its space back: look how much that is
+            # The replaced file frees its space, so look up its size and check again.
             self._check(commit, size, replication, is_looked_up=False)
 
     def _check_quota(self, path: str, growth: int, *, parents: bool = False) -> None:
-        """Raise `QuotaExceeded` when so many more stored bytes cannot fit, before they travel in vain; `NotFound`
-        when the directory is missing, unless `parents` will make it."""
+        """Raise `QuotaExceeded` if `growth` more stored bytes would exceed a quota.
+
+        Raise `NotFound` if the parent directory is missing and `parents` is false.
+        """
         if growth <= 0:
             return
         try:
@@ -325,8 +333,8 @@ class Upload(Caller):
         for quota in reply.entries:
             if 0 < quota.stored_size < quota.stored_size_used + growth:
                 raise errors.QuotaExceeded(
-                    f"the quota of {quota.path!r} is {quota.stored_size} bytes with all replicas; "
-                    f"{quota.stored_size_used} are used, {growth} more are wanted for {path!r}. Remove some files, or "
+                    f"the quota of {quota.path!r} is {quota.stored_size} bytes including replicas; "
+                    f"{quota.stored_size_used} are used, {growth} more are needed for {path!r}. Remove some files, or "
                     f"have the quota raised: dfs quota set --bytes SIZE {shell_quote(quota.path)}",
                     directory=quota.path,
                 )
@@ -342,7 +350,7 @@ class Upload(Caller):
 
 
 def _small(source: Path | BinaryIO, size_max: int) -> bytes | None:
-    """Return what is left of a source in memory that has no more than `size_max` bytes; None: it is another one."""
+    """Read and return the rest of a `BytesIO` if that is 1 to `size_max` bytes; otherwise return None."""
     if not size_max or type(source) is not io.BytesIO:
         return None
     start, end = source.tell(), source.seek(0, io.SEEK_END)
@@ -351,7 +359,7 @@ def _small(source: Path | BinaryIO, size_max: int) -> bytes | None:
 
 
 def _inline_chunk(content: bytes) -> NewChunk:
-    """Return a chunk that goes with its commit."""
+    """Return a chunk that is sent inline with its commit."""
     return NewChunk(ChunkHandle(b""), len(content), crc32c(content), (), content)
 
 
@@ -367,11 +375,11 @@ def _file_parts(file: SourceFile, allocator: Allocator, path: str) -> Iterator[_
 
 
 def _stream_parts(stream: BinaryIO, allocator: Allocator, path: str, check: Callable[[int], None]) -> Iterator[_Part]:
-    """Yield the chunks of a stream as they come; a part's memory is free when nobody holds the part any more."""
+    """Yield a stream's chunks as they are read. A chunk's buffer is freed with the last reference to its part."""
     index, offset, chunk_size = 0, 0, CHECK_FIRST_SIZE
     while True:
         chunk = StreamChunk()
-        if not index:  # an empty stream needs no chunk, a short one no question
+        if not index:  # an empty stream needs no chunk, and a short one no early check
             if not chunk.fill(stream, BLOCK_SIZE):
                 return
             chunk_size = allocator.chunk_size()
