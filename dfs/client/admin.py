@@ -81,15 +81,15 @@ class ClusterAdmin(Caller):
             successor = _successor(target, leader, answers)
             if successor.name == leader.name:
                 return HandOver(leader.name, leader.name, 0.0)
-            begun_s = time.monotonic()
+            started_s = time.monotonic()
             try:
                 message = m.TransferLeadership(successor.name)
                 self._masters.ask(leader.address, message, m.TransferLeadershipReply, deadline)
             except NotLeader:  # the master lost leadership after it reported its status
                 time.sleep(POLL_INTERVAL_S)
                 continue
-            self._wait_until_leads(successor, deadline)
-            return HandOver(leader.name, successor.name, time.monotonic() - begun_s)
+            self._wait_until_leader(successor, deadline)
+            return HandOver(leader.name, successor.name, time.monotonic() - started_s)
 
     def _leader(self, deadline: Deadline) -> tuple[MasterAnswer, list[MasterAnswer]]:
         """Return the leader and the status of all masters, waiting for an election if necessary."""
@@ -102,7 +102,7 @@ class ClusterAdmin(Caller):
                 raise NoQuorum("the cluster has no leader; see `dfs status`")
             time.sleep(POLL_INTERVAL_S)
 
-    def _wait_until_leads(self, master: MasterAnswer, deadline: Deadline) -> None:
+    def _wait_until_leader(self, master: MasterAnswer, deadline: Deadline) -> None:
         while True:
             try:
                 self._masters.ask(master.address, m.Stat("/"), m.StatReply, deadline.no_later_than(ATTEMPT_TIMEOUT_S))
@@ -127,8 +127,8 @@ class ClusterAdmin(Caller):
         With `is_current`, that master must be the leader, and the checkpoint includes every change acknowledged before
         this call.
         """
-        is_there = Deadline.after(self._timeout_s)  # detect an unresponsive master before the long wait
-        self._masters.ask(address, m.GetMasterStatus(), m.GetMasterStatusReply, is_there)
+        probe_deadline = Deadline.after(self._timeout_s)  # detect an unresponsive master before the long wait
+        self._masters.ask(address, m.GetMasterStatus(), m.GetMasterStatusReply, probe_deadline)
         deadline = Deadline.after(max(self._timeout_s, CHECKPOINT_TIMEOUT_S))
         return self._masters.ask(address, m.WriteCheckpoint(is_current), m.WriteCheckpointReply, deadline).checkpoint
 
@@ -161,9 +161,9 @@ def _successor(target: str | None, leader: MasterAnswer, answers: list[MasterAns
     found = next((answer for answer in answers if answer.name == target), None)
     if found is None:
         known = ", ".join(sorted(answer.name for answer in answers if answer.status is not None))
-        silent = ", ".join(answer.address for answer in answers if answer.status is None)
+        unreachable = ", ".join(answer.address for answer in answers if answer.status is None)
         raise InvalidArgument(
             f"master {target!r} is unknown or unreachable; reachable masters: {known}"
-            + (f"; unreachable: {silent}" if silent else "")
+            + (f"; unreachable: {unreachable}" if unreachable else "")
         )
     return found

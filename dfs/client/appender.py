@@ -17,7 +17,7 @@ import warnings
 from collections import deque
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
-from concurrent.futures import wait as wait_told
+from concurrent.futures import wait as wait_futures
 from dataclasses import dataclass
 from itertools import repeat
 
@@ -60,7 +60,7 @@ class _Target:
 
 
 @dataclass(frozen=True, slots=True)
-class _Broken:
+class _FailedTail:
     """A tail that is no longer usable, the servers to exclude from the next one, and the space needed in it."""
 
     handle: ChunkHandle = _NO_TAIL
@@ -119,7 +119,7 @@ class Appender:
         self._waiting: deque[_Pending] = deque()
         self._waiting_size = 0
         self._in_flight = 0
-        self._telling: dict[int, Sequence[_Pending]] = {}  # by thread: the records whose futures it is resolving
+        self._resolving: dict[int, Sequence[_Pending]] = {}  # by thread: the records whose futures it is resolving
         self._is_closing = False
         self._failure: DfsError | None = None
         self._owner = ForkGuard()
@@ -133,8 +133,8 @@ class Appender:
         The tail is sealed first. That fences the earlier appender: its in-flight requests name the sealed tail and are
         rejected.
         """
-        before = self._open(_Broken(), deadline)
-        self._open(_Broken(before.handle), deadline)
+        before = self._open(_FailedTail(), deadline)
+        self._open(_FailedTail(before.handle), deadline)
         return self._send((), deadline).last_sequence
 
     @property
@@ -196,8 +196,8 @@ class Appender:
             while (self._waiting or self._in_flight) and self._failure is None:
                 self._changed.wait()
             own = threading.get_ident()  # a future's callback may call this, and must not wait for itself
-            telling = [item.outcome for thread, items in self._telling.items() if thread != own for item in items]
-        wait_told(telling)
+            resolving = [item.outcome for thread, items in self._resolving.items() if thread != own for item in items]
+        wait_futures(resolving)
         self._check()
 
     def close(self) -> None:
@@ -217,7 +217,7 @@ class Appender:
             except DfsError as error:  # the identity then expires after a day
                 log.debug("appender_not_closed", path=self.path, reason=error.message)
 
-    def _settle(self) -> None:
+    def _flush_unclosed(self) -> None:
         """Flush an appender that is still open when its client closes or the process exits; warn on failure."""
         if not self._owner.is_here or threading.current_thread() is self._thread:
             return
@@ -235,7 +235,7 @@ class Appender:
         if not self._owner.is_here:
             return
         text = "the appender was abandoned; its last records may or may not be in the file"
-        self._give_up(errors.DeadlineExceeded(text))
+        self._fail_all(errors.DeadlineExceeded(text))
 
     def __enter__(self) -> Appender:
         return self
@@ -252,15 +252,15 @@ class Appender:
         """Send batches until the appender closes or fails (thread entry point)."""
         batch: list[_Pending] = []
         try:
-            self._open(_Broken(), Deadline.after(self._timeout_s))  # the reply also gives the maximum batch size
+            self._open(_FailedTail(), Deadline.after(self._timeout_s))  # the reply also gives the maximum batch size
             while batch := self._next_batch():
                 reply = self._send(batch, Deadline.after(self._timeout_s))
                 self._finish(batch, reply)
         except DfsError as error:
-            self._give_up(error, batch)
+            self._fail_all(error, batch)
         except Exception as error:  # an unexpected error must not leave callers waiting
             log.exception("appender_crashed", path=self.path)
-            self._give_up(errors.ProtocolError(f"internal error in the appender: {error!r}"), batch)
+            self._fail_all(errors.ProtocolError(f"internal error in the appender: {error!r}"), batch)
         finally:
             _running.discard(self)
 
@@ -288,21 +288,21 @@ class Appender:
         with self._changed:
             self._acknowledged += len(batch)
             self._in_flight = 0
-            self._telling[threading.get_ident()] = batch
+            self._resolving[threading.get_ident()] = batch
             self._changed.notify_all()
-        self._tell(batch, reply.offsets)
+        self._resolve(batch, reply.offsets)
 
-    def _give_up(self, error: DfsError, batch: Sequence[_Pending] = ()) -> None:
+    def _fail_all(self, error: DfsError, batch: Sequence[_Pending] = ()) -> None:
         """Stop permanently and fail the futures of `batch`, then those of all queued records."""
         with self._changed:
             self._is_closing = True
             self._failure = error = self._failure or error
             failed, self._waiting = [*batch, *self._waiting], deque()
-            self._telling[threading.get_ident()] = failed
+            self._resolving[threading.get_ident()] = failed
             self._changed.notify_all()
-        self._tell(failed, repeat(error))
+        self._resolve(failed, repeat(error))
 
-    def _tell(self, items: Sequence[_Pending], outcomes: Iterable[int | DfsError]) -> None:
+    def _resolve(self, items: Sequence[_Pending], outcomes: Iterable[int | DfsError]) -> None:
         """Resolve futures without holding the lock: a callback may wait for a thread that needs it."""
         try:
             for item, outcome in zip(items, outcomes, strict=False):
@@ -314,7 +314,7 @@ class Appender:
                     item.outcome.set_result(outcome)
         finally:
             with self._changed:
-                self._telling.pop(threading.get_ident(), None)
+                self._resolving.pop(threading.get_ident(), None)
 
     # --- sending -----------------------------------------------------------------------------------------------
 
@@ -325,9 +325,9 @@ class Appender:
         lengths, crcs = tuple(item.size for item in batch), tuple(item.crc for item in batch)
         group = RecordGroup(self.identity, sequence, sequence, lengths, crcs, is_closing)
         attempt = 0
-        broken = _Broken()
+        failed_tail = _FailedTail()
         while True:
-            target = self._target or self._open(broken, deadline, is_again=attempt > 0, may_create=not is_closing)
+            target = self._target or self._open(failed_tail, deadline, is_retry=attempt > 0, may_create=not is_closing)
             if max(group.lengths, default=0) > self._record_size_max:
                 raise _too_large(max(group.lengths), self._record_size_max)
             try:
@@ -341,10 +341,10 @@ class Appender:
             is_final = reason.retry is errors.Retry.NEVER and not isinstance(reason, errors.DeadlineExceeded)
             if is_final or isinstance(reason, errors.AppenderUnknown):
                 raise reason
-            broken = _broken_by(reason, target)
+            failed_tail = _failure_report(reason, target)
             log.info("append_tried_again", path=self.path, code=reason.code, reason=reason.message)
             if deadline.has_passed:
-                raise self._failed(reason)
+                raise self._timeout_error(reason)
             attempt += 1
             if attempt > 1:
                 time.sleep(min(backoff_s(attempt, draw()), deadline.remaining_s()))
@@ -365,22 +365,30 @@ class Appender:
                     channel.send_bytes(record, sending)
             return expect(channel.receive(sending).message, m.AppendRecordsReply)
 
-    def _open(self, broken: _Broken, deadline: Deadline, *, is_again: bool = False, may_create: bool = True) -> _Target:
+    def _open(
+        self, failed_tail: _FailedTail, deadline: Deadline, *, is_retry: bool = False, may_create: bool = True
+    ) -> _Target:
         """Ask the leader for the tail to append to.
 
-        `is_again` means that the records were sent before and may be in the file. `may_create` is false for the closing
+        `is_retry` means that the records were sent before and may be in the file. `may_create` is false for the closing
         request, which must not recreate a file that was renamed or deleted.
         """
         is_created = self._create and may_create
         request = m.OpenTail(
-            self.path, is_created, broken.handle, broken.failed, self._inode, broken.room, creator().creator
+            self.path,
+            is_created,
+            failed_tail.handle,
+            failed_tail.failed,
+            self._inode,
+            failed_tail.room,
+            creator().creator,
         )
         try:
             reply = self._masters.call(request, m.OpenTailReply, deadline)
         except (errors.ConnectionFailed, errors.DeadlineExceeded, errors.NoQuorum, errors.NotEnoughServers) as error:
-            raise self._failed(error) from None
+            raise self._timeout_error(error) from None
         except DfsError as error:
-            if is_again:
+            if is_retry:
                 error.message += "; unacknowledged records may or may not be in the file"
                 error.details[errors.MAY_HAVE_HAPPENED] = "yes"
             raise
@@ -392,7 +400,7 @@ class Appender:
         self._target = _Target(tail.handle, tail.token, heads[0].address)
         return self._target
 
-    def _failed(self, error: DfsError) -> errors.DeadlineExceeded:
+    def _timeout_error(self, error: DfsError) -> errors.DeadlineExceeded:
         """Return the timeout error for unacknowledged records, stating whether they may be in the file."""
         where, details = "are not in the file", {}
         if self._is_in_doubt:
@@ -405,21 +413,21 @@ def finish_appending(pool: ChannelPool | None = None) -> None:
     """Flush the open appenders that use `pool`, or all of them, before a client closes or the process exits."""
     for appender in tuple(_running):
         if pool in (None, appender.pool):
-            appender._settle()
+            appender._flush_unclosed()
 
 
 atexit.register(finish_appending)
 
 
-def _broken_by(error: DfsError, target: _Target) -> _Broken:
+def _failure_report(error: DfsError, target: _Target) -> _FailedTail:
     """Return the failure report for the masters after an append to `target` failed."""
     if not isinstance(error, errors.TailClosed | errors.ConnectionFailed | errors.DeadlineExceeded):
-        return _Broken()
+        return _FailedTail()
     failed = error.details.get("failed", "")
     if isinstance(error, errors.ConnectionFailed) or (isinstance(error, errors.DeadlineExceeded) and not failed):
         failed = target.head
     room = error.details.get("room", "")
-    return _Broken(target.handle, tuple(filter(None, failed.split(","))), int(room) if room.isdecimal() else 0)
+    return _FailedTail(target.handle, tuple(filter(None, failed.split(","))), int(room) if room.isdecimal() else 0)
 
 
 def _too_large(size: int, size_max: int) -> errors.LimitExceeded:

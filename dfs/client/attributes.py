@@ -72,7 +72,7 @@ class AttributeCalls(Caller):
         reply = self._change(
             lambda call: m.SetAttributes(call, path, attributes, not follow_symlinks, inode, version), m.StatReply
         )
-        return self._grown(reply, path)
+        return self._with_tail_size(reply, path)
 
     def create_file(
         self,
@@ -89,7 +89,7 @@ class AttributeCalls(Caller):
         """
         path, new = paths.normalise(path), attributes or creator()
         reply = self._change(lambda call: m.CreateFile(call, path, new, exclusive, parents), m.StatReply)
-        return self._grown(reply, path)
+        return self._with_tail_size(reply, path)
 
     # --- symbolic links -----------------------------------------------------------------------------
 
@@ -144,14 +144,14 @@ class AttributeCalls(Caller):
         status = self._ask(m.Stat(path, 0, is_itself, with_xattrs), m.StatReply).status
         return told(status, path)
 
-    def _grown(self, reply: m.StatReply, path: str) -> FileStatus:
+    def _with_tail_size(self, reply: m.StatReply, path: str) -> FileStatus:
         """Return the reply's status, with the size of the open tail included if its chunk server is reachable."""
         if reply.is_open:
             with contextlib.suppress(DfsError):  # the change itself has succeeded
                 return self.stat(path)
         return reply.status
 
-    def _new(self, attributes: NewAttributes | None) -> NewAttributes:
+    def _new_attributes(self, attributes: NewAttributes | None) -> NewAttributes:
         """Return the attributes for a new file or directory; the owner defaults to the user of this process."""
         if attributes is None:
             return creator()
@@ -183,11 +183,11 @@ def kept_time_us(time_ns: int) -> int:
     return min(max(0, time_ns // 1000), TIME_MS_MAX * 1000)
 
 
-def attributes_of(facts: os.stat_result) -> NewAttributes:
+def attributes_of(local_stat: os.stat_result) -> NewAttributes:
     """Return a local file's mode and modification time, and its owner if this process runs as root."""
-    uid, gid = (facts.st_uid, facts.st_gid) if os.geteuid() == 0 else (None, None)
-    mtime_us = kept_time_us(facts.st_mtime_ns)
-    return NewAttributes(stat.S_IMODE(facts.st_mode), uid, gid, mtime_us, creator=creator().creator)
+    uid, gid = (local_stat.st_uid, local_stat.st_gid) if os.geteuid() == 0 else (None, None)
+    mtime_us = kept_time_us(local_stat.st_mtime_ns)
+    return NewAttributes(stat.S_IMODE(local_stat.st_mode), uid, gid, mtime_us, creator=creator().creator)
 
 
 def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) -> None:
@@ -202,8 +202,8 @@ def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) ->
             with contextlib.suppress(PermissionError):
                 os.chown(path, status.uid, status.gid)
         if mode & SET_IDS:
-            facts = Path(path).stat()
-            if (facts.st_uid, facts.st_gid) != (status.uid, status.gid):
+            local_stat = Path(path).stat()
+            if (local_stat.st_uid, local_stat.st_gid) != (status.uid, status.gid):
                 mode &= ~SET_IDS
         with contextlib.suppress(PermissionError):
             Path(path).chmod(mode)

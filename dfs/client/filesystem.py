@@ -71,7 +71,7 @@ PARALLEL_MAX = 32
 FOLLOW_PAUSE_S = 0.2  # polling interval of `follow` while the file has no open tail
 STALE_MAX_S = 86_400.0  # upper limit of `stale_s`
 TEXT_BUFFER_SIZE = 256 * 1024  # read buffer of a file opened in text mode, in bytes
-SEEN_S = 10.0  # how long `put` may reuse the last `stat` for its early check; the commit checks again
+STAT_REUSE_S = 10.0  # how long `put` may reuse the last `stat` for its early check; the commit checks again
 
 __all__ = ["DfsClient", "FileChecksum"]
 
@@ -121,7 +121,7 @@ class DfsClient(LockCalls):
         self._reader = ReplicaReader(
             self._pool, health, self._local, timeout_s, rack=reads.rack, is_hedged=reads.hedged
         )
-        self._seen: tuple[str, Kind | None, float] = "", None, 0.0  # path, kind and time of the last `stat`
+        self._last_stat: tuple[str, Kind | None, float] = "", None, 0.0  # path, kind and time of the last `stat`
         self._known_directory = ""  # the last parent directory that `open` found to exist
         writer, reserve = ChunkWriter(self._pool, health, timeout_s), ChunkReserve(masters, health)
         self._upload = Upload(masters, self._calls, timeout_s, writer, reserve, parallel)
@@ -189,9 +189,9 @@ class DfsClient(LockCalls):
         try:
             reply = self._look(m.Stat(path, self._stale_ms), m.StatReply)
         except NotFound:
-            self._seen = path, None, time.monotonic()
+            self._last_stat = path, None, time.monotonic()
             raise
-        self._seen = path, reply.status.kind, time.monotonic()
+        self._last_stat = path, reply.status.kind, time.monotonic()
         return told(self._download.status(path) if reply.is_open else reply.status, path)
 
     def exists(self, path: AnyPath) -> bool:
@@ -278,7 +278,7 @@ class DfsClient(LockCalls):
         self, path: AnyPath, *, parents: bool = False, attributes: NewAttributes | None = None
     ) -> FileStatus:
         """Create a directory. With `parents`, also create missing parents and accept an existing directory."""
-        path, new = paths.normalise(path), self._new(attributes)
+        path, new = paths.normalise(path), self._new_attributes(attributes)
         try:
             return self._change(lambda call: m.MakeDirectory(call, path, parents, new), m.StatReply).status
         except AlreadyExists:
@@ -374,10 +374,10 @@ class DfsClient(LockCalls):
         self._require_condition(version)
         overwrite = overwrite or version > 0
         path, replication = paths.normalise(path), replication or self._replication
-        (seen, kind, at_s), self._seen = self._seen, ("", None, 0.0)
-        is_fresh = seen == path and not self._stale_ms and time.monotonic() - at_s < SEEN_S
+        (seen, kind, at_s), self._last_stat = self._last_stat, ("", None, 0.0)
+        is_fresh = seen == path and not self._stale_ms and time.monotonic() - at_s < STAT_REUSE_S
         is_looked_up = is_fresh and (kind is None or (overwrite and kind is Kind.FILE))
-        new = self._new(attributes)
+        new = self._new_attributes(attributes)
         commit = m.CommitFile(NO_CALL, path, (), (), replication, overwrite, parents, mtime_ms, new, version)
         return self._upload.store(opened(source), commit, replication, progress, is_looked_up=is_looked_up)
 
@@ -519,13 +519,13 @@ class DfsClient(LockCalls):
         try:
             status = self.stat(path)
         except NotFound:
-            above = paths.parent(path)
+            parent = paths.parent(path)
             if parents and action == "a":  # AppendExtents does not create parent directories
-                self.make_directory(above, parents=True)
-            elif not parents and self._known_directory != above:  # check once for consecutive files in a directory
-                if self.stat(above).kind is Kind.FILE:
-                    raise NotADirectory(f"{above!r} is a file, not a directory").about(path) from None
-                self._known_directory = above
+                self.make_directory(parent, parents=True)
+            elif not parents and self._known_directory != parent:  # check once for consecutive files in a directory
+                if self.stat(parent).kind is Kind.FILE:
+                    raise NotADirectory(f"{parent!r} is a file, not a directory").about(path) from None
+                self._known_directory = parent
             return 0
         if status.kind is Kind.DIRECTORY:
             raise IsADirectory(f"{path!r} is a directory; give the name of a file in it").about(path)
@@ -740,8 +740,8 @@ class DfsClient(LockCalls):
         fetcher = ManyFetcher(self._reader, self._locate_files, partial(self.get, overwrite=overwrite), local, fetched)
         fetcher.run(overwrite=overwrite)
 
-    def _locate_files(self, some: Sequence[str]) -> m.LocateManyReply:
-        return self._look(m.LocateFiles(tuple(some), self._stale_ms), m.LocateManyReply)
+    def _locate_files(self, batch: Sequence[str]) -> m.LocateManyReply:
+        return self._look(m.LocateFiles(tuple(batch), self._stale_ms), m.LocateManyReply)
 
     def repack(self, path: AnyPath) -> RepackReport:
         """Reclaim the space of deleted small files by rewriting the shared chunks in a tree that are under half full.

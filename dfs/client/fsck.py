@@ -58,7 +58,7 @@ class ChunkVerdict:
             return "OK"
         good = [replica.server.name for replica in self.replicas if replica.is_good]
         bad = [
-            f"{replica.server.name} {_WORDS.get(replica.state, replica.state)}"
+            f"{replica.server.name} {_STATE_TEXTS.get(replica.state, replica.state)}"
             for replica in self.replicas
             if not replica.is_good
         ]
@@ -67,7 +67,7 @@ class ChunkVerdict:
         return f"{names}: {self.good_count} of {self.chunk.goal} replicas ({where})"
 
 
-_WORDS = {"dead": "is dead", "corrupt": "has a corrupt one", "absent": "does not have it"}
+_STATE_TEXTS = {"dead": "is dead", "corrupt": "has a corrupt one", "absent": "does not have it"}
 
 
 def judge_chunk(

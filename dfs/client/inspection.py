@@ -23,7 +23,11 @@ VERIFY_SERVERS_MAX = 32  # chunk servers that verify concurrently, one replica e
 NODES_MAX = 64  # nodes pinged concurrently
 SETTLE_S = 2.5  # time for heartbeats to report a deliberately deleted replica to the masters
 
-_OF_ONE_REPLICA = (ChunkCorrupt, DiskFailed, Overloaded)  # errors that say nothing about the server's other replicas
+_PER_REPLICA_ERRORS = (
+    ChunkCorrupt,
+    DiskFailed,
+    Overloaded,
+)  # errors that say nothing about the server's other replicas
 
 
 class Finding(enum.Enum):
@@ -75,18 +79,18 @@ class Inspection(Caller):
 
         Raise `NotFound` if `path` does not exist. If it is deleted during the survey, the survey ends.
         """
-        path, after, told = paths.normalise(path), "", 0
+        path, after, extents_done = paths.normalise(path), "", 0
 
         def ask() -> m.SurveyFilesReply:
-            message = m.SurveyFiles(path, after, told, page_size, with_tokens, with_tails, takes_inline=True)
+            message = m.SurveyFiles(path, after, extents_done, page_size, with_tokens, with_tails, takes_inline=True)
             return self._ask(message, m.SurveyFilesReply)
 
         page = ask()
         while True:
             yield page
-            if not page.has_more or (page.after, page.extents_told) == (after, told):
+            if not page.has_more or (page.after, page.extents_told) == (after, extents_done):
                 return
-            after, told = page.after, page.extents_told
+            after, extents_done = page.after, page.extents_told
             try:
                 page = ask()
             except (NotFound, NotADirectory):
@@ -112,7 +116,7 @@ class Inspection(Caller):
                 found.update(job.result())
         absent = [key for key, finding in found.items() if finding is Finding.ABSENT]
         if absent:
-            listed = self._listed_still(path, page, {handle for handle, _ in absent})
+            listed = self._still_listed(path, page, {handle for handle, _ in absent})
             for key in absent:
                 if key not in listed:
                     del found[key]
@@ -135,13 +139,13 @@ class Inspection(Caller):
                 found[key] = Finding.ABSENT
             except DfsError as error:
                 found[key] = Finding.UNASKED
-                if not isinstance(error, _OF_ONE_REPLICA):  # the server is failing; skip its remaining replicas
+                if not isinstance(error, _PER_REPLICA_ERRORS):  # the server is failing; skip its remaining replicas
                     rest = chunks[number + 1 :]
                     found.update({(other.handle, server.server_id): Finding.UNASKED for other in rest})
                     break
         return found
 
-    def _listed_still(
+    def _still_listed(
         self, path: str, page: m.SurveyFilesReply, handles: set[ChunkHandle]
     ) -> set[tuple[ChunkHandle, ServerId]]:
         """Wait `SETTLE_S`, then return the replicas of these chunks that the masters still list."""
@@ -175,10 +179,10 @@ class Inspection(Caller):
         deadline = Deadline.after(timeout_s)
         try:
             with self._pool.channel(address, deadline) as channel:
-                begun_ms, begun_s = SYSTEM_CLOCK.wall_ms(), time.monotonic()
+                started_ms, started_s = SYSTEM_CLOCK.wall_ms(), time.monotonic()
                 pong = expect(exchange(channel, m.Ping(), deadline), m.Pong)
-                half_s = (time.monotonic() - begun_s) / 2  # the node read its clock at some point in the round trip
+                half_s = (time.monotonic() - started_s) / 2  # the node read its clock at some point in the round trip
         except DfsError as error:
             return NodeAnswer(address, error=error)
-        offset_s = (pong.now_ms - begun_ms) / 1000 - half_s if pong.now_ms else None
+        offset_s = (pong.now_ms - started_ms) / 1000 - half_s if pong.now_ms else None
         return NodeAnswer(address, pong.node, pong.role, pong.version, offset_s, half_s + 0.001)

@@ -44,11 +44,11 @@ _KINDS: Final[dict[int, type[NotFound | AlreadyExists | IsADirectory | NotADirec
 }
 
 
-def local_error(error: OSError, doing: str, name: object) -> DfsError:
+def local_error(error: OSError, action: str, name: object) -> DfsError:
     """Convert the error of a local file operation to a `DfsError`; return a `DfsError` unchanged."""
     if isinstance(error, DfsError):
         return error
-    text = f"cannot {doing} the local file {str(name)!r}: {error.strerror or error}"
+    text = f"cannot {action} the local file {str(name)!r}: {error.strerror or error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         text += "; free some space there, or choose another location"
     found = _KINDS.get(error.errno or 0, LocalFileError)(text)
@@ -275,7 +275,7 @@ class NewFile:
     def _make_named(self, mode: int) -> None:
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         while True:
-            temporary = _beside(self._target, secrets.token_hex(6))
+            temporary = _temporary_path(self._target, secrets.token_hex(6))
             try:
                 self._file = SharedFd(os.open(temporary, flags, mode))
             except OSError as error:
@@ -293,7 +293,7 @@ class NewFile:
 
     def reserve(self, size: int, *, has_holes: bool = False) -> None:
         """Reset the file to `size` zero bytes. Unless it `has_holes`, preallocate it to detect a full disk early."""
-        fd = self._held().fd
+        fd = self._open_file().fd
         try:
             os.ftruncate(fd, 0)
             if size and (has_holes or not _allocate(fd, size)):
@@ -302,7 +302,7 @@ class NewFile:
             raise local_error(error, "reserve space for", self._target) from None
 
     def write(self, data: memoryview, offset: int) -> None:
-        file = self._held()
+        file = self._open_file()
         try:
             write_at(file.fd, data, offset)
         except OSError as error:
@@ -311,7 +311,7 @@ class NewFile:
     @contextlib.contextmanager
     def stream(self) -> Iterator[BinaryIO]:
         """Yield a stream that writes the file from the start; fsync it when the block ends."""
-        with os.fdopen(os.dup(self._held().fd), "wb") as stream:
+        with os.fdopen(os.dup(self._open_file().fd), "wb") as stream:
             yield stream
             stream.flush()
             os.fsync(stream.fileno())
@@ -321,20 +321,20 @@ class NewFile:
 
         The file inherits the mode and, where permitted, the owner of the file it replaces.
         """
-        fd = self._held().fd
+        fd = self._open_file().fd
         try:
             if overwrite:
                 take_over(fd, self._target)
-            self._give_name(fd, overwrite=overwrite)
+            self._link_target(fd, overwrite=overwrite)
         except AlreadyExists:  # also an OSError
             raise
         except OSError as error:
             raise local_error(error, "make", self._target) from None
 
-    def _give_name(self, fd: int, *, overwrite: bool) -> None:
+    def _link_target(self, fd: int, *, overwrite: bool) -> None:
         if self._temporary is None:
             try:
-                _name(fd, self._target)
+                _link_unnamed(fd, self._target)
             except FileExistsError:
                 if not overwrite:
                     raise
@@ -357,7 +357,7 @@ class NewFile:
                 self._temporary.unlink()
         self._file = None
 
-    def _held(self) -> SharedFd:
+    def _open_file(self) -> SharedFd:
         return _opened(self._file, self._target)
 
 
@@ -375,12 +375,12 @@ def write_new(target: Path, data: memoryview, *, overwrite: bool) -> None:
     """Create a small local file atomically; replace an existing file only with `overwrite`."""
     rest = data
     with contextlib.suppress(OSError):  # on any error, such as no O_TMPFILE support, use the slow path below
-        folder = os.path.dirname(target) or os.curdir  # noqa: PTH120 - a Path for each small file costs as much as the call
-        fd = _open_unnamed(folder, PUBLIC_MODE)
+        directory = os.path.dirname(target) or os.curdir  # noqa: PTH120 - a Path for each small file costs as much as the call
+        fd = _open_unnamed(directory, PUBLIC_MODE)
         try:
             while rest:
                 rest = rest[os.write(fd, rest) :]
-            _name(fd, target)
+            _link_unnamed(fd, target)
             return
         finally:
             os.close(fd)
@@ -476,9 +476,9 @@ def replacing(target: Path, mode: int = PUBLIC_MODE) -> Iterator[BinaryIO]:
         raise local_error(error, "write", target) from None
 
 
-def _beside(target: Path, mark: str) -> Path:
+def _temporary_path(target: Path, tag: str) -> Path:
     """Return a temporary name in the same directory as `target`."""
-    return target.with_name(f".{target.name[:TEMPORARY_NAME_MAX]}.{mark}.part")
+    return target.with_name(f".{target.name[:TEMPORARY_NAME_MAX]}.{tag}.part")
 
 
 def _allocate(fd: int, size: int) -> bool:
@@ -505,7 +505,7 @@ def _proc_name(fd: int) -> str:
     return f"/proc/self/fd/{fd}"
 
 
-def _name(fd: int, target: str | Path) -> None:
+def _link_unnamed(fd: int, target: str | Path) -> None:
     """Link an O_TMPFILE file to `target`, which must not exist."""
     os.link(_proc_name(fd), target, src_dir_fd=fd, follow_symlinks=True)  # following needs src_dir_fd
 
@@ -516,16 +516,16 @@ def _replace(fd: int, target: Path) -> None:
     rename(2) needs a temporary name. The name is derived from the target, so a leftover of a killed process is reused.
     If two processes replace the target concurrently, the later one wins.
     """
-    mark = hashlib.sha256(os.fsencode(target.name)).hexdigest()[:12]
-    draft = _beside(target, mark)
+    tag = hashlib.sha256(os.fsencode(target.name)).hexdigest()[:12]
+    temporary = _temporary_path(target, tag)
     for _ in range(_REPLACE_TRIES_MAX):
         try:
-            _name(fd, draft)
+            _link_unnamed(fd, temporary)
         except FileExistsError:
-            draft.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
             continue
         with contextlib.suppress(FileNotFoundError):
-            draft.replace(target)
+            temporary.replace(target)
             return
     raise LocalFileError(f"other processes keep replacing the local file {str(target)!r}; choose another name")
 
@@ -556,9 +556,9 @@ def take_over(fd: int, target: Path) -> None:
 
 def _clear_leftovers(target: Path) -> None:
     """Remove the temporary files of `target` that no running process has locked."""
-    is_one = re.compile(re.escape(f".{target.name[:TEMPORARY_NAME_MAX]}") + r"\.[0-9a-f]{12}\.part").fullmatch
+    is_leftover = re.compile(re.escape(f".{target.name[:TEMPORARY_NAME_MAX]}") + r"\.[0-9a-f]{12}\.part").fullmatch
     for name in os.listdir(target.parent):  # noqa: PTH208 - names are enough
-        if not is_one(name):
+        if not is_leftover(name):
             continue
         path = target.parent / name
         with contextlib.suppress(OSError):

@@ -43,34 +43,34 @@ class LockHolder(Caller):
         self.id = bytes(new_session_id())  # replaced when the lease is lost
         self._lock = threading.Lock()
         self._held: set[tuple[int, bool, int]] = set()  # (inode, is_flock, owner) of locks that may be held
-        self._owed: list[FileLock] = []  # deferred unlocks
-        self._paying = threading.Lock()  # held while a deferred unlock is in flight
-        self._paid: tuple[int, bool, int] | None = None  # the owner of that unlock
-        self._is_known = False  # the masters have registered this holder, and its lease is being renewed
-        self._is_unsure = False  # the held locks have not been fetched since `resume`
+        self._deferred_unlocks: list[FileLock] = []  # deferred unlocks
+        self._unlock_mutex = threading.Lock()  # held while a deferred unlock is in flight
+        self._unlocking_owner: tuple[int, bool, int] | None = None  # the owner of that unlock
+        self._is_registered = False  # the masters have registered this holder, and its lease is being renewed
+        self._needs_fetch = False  # the held locks have not been fetched since `resume`
         self.note: Callable[[bytes], None] = lambda _holder: None  # called with each `id` before its first use
         self._renewer: threading.Thread | None = None
         self._is_closed = threading.Event()
 
     def may_have(self, inode: int, owner: int, *, is_flock: bool) -> bool:
         """Return whether `owner` may hold locks on the file."""
-        return self._is_unsure or (inode, is_flock, owner) in self._held
+        return self._needs_fetch or (inode, is_flock, owner) in self._held
 
     def resume(self, holder: bytes) -> None:
         """Take over the locks of a dead process whose `id` was `holder`. The list of locks is fetched later."""
         with self._lock:
-            self.id, self._is_unsure = holder, True
+            self.id, self._needs_fetch = holder, True
             self._need_renewer()
 
-    def _learn(self) -> None:
+    def _fetch_held(self) -> None:
         """Fetch the list of held locks from the masters if that has not been done since `resume`."""
-        if not self._is_unsure:
+        if not self._needs_fetch:
             return
         locks = self._ask(m.ListLocks(self.id), m.ListLocksReply).locks
         with self._lock:
-            if self._is_unsure:
+            if self._needs_fetch:
                 self._held |= {(lock.inode, lock.is_flock, lock.owner) for lock in locks}
-                self._is_known, self._is_unsure = bool(locks), False
+                self._is_registered, self._needs_fetch = bool(locks), False
 
     def _need_renewer(self) -> None:
         """Start the renewal thread unless it is running. The caller holds `_lock`."""
@@ -81,11 +81,11 @@ class LockHolder(Caller):
 
     def take(self, lock: FileLock) -> m.LockReply:
         """Try to lock a range without waiting. On a conflict, the reply's `blocker` is the conflicting lock."""
-        self._learn()
+        self._fetch_held()
         owner = lock.inode, lock.is_flock, lock.owner
-        self._settle(owner)
+        self._flush_deferred_unlocks(owner)
         with self._lock:
-            holder, is_new = self.id, not self._is_known
+            holder, is_new = self.id, not self._is_registered
             self._held.add(owner)  # before the request, because its outcome may be unknown
             if is_new:
                 self.note(holder)
@@ -97,11 +97,11 @@ class LockHolder(Caller):
             return self.take(lock)
         with self._lock:
             is_lost = holder != self.id  # another thread saw the lease expire, possibly before this request
-            self._is_known |= not is_lost
+            self._is_registered |= not is_lost
             if reply.blocker is not None and lock.is_flock:  # a failed flock conversion also drops the old lock
                 self._held.discard(owner)
         if is_lost and reply.blocker is None:
-            self._keep(holder, is_last=True)
+            self._renew_lease(holder, is_last=True)
             return self.take(lock)
         return reply
 
@@ -143,50 +143,50 @@ class LockHolder(Caller):
     def owe(self, lock: FileLock) -> None:
         """Queue an unlock for the renewal thread to send."""
         with self._lock:
-            self._owed.append(lock)
+            self._deferred_unlocks.append(lock)
             self._need_renewer()
 
-    def _settle(self, owner: tuple[int, bool, int]) -> None:
+    def _flush_deferred_unlocks(self, owner: tuple[int, bool, int]) -> None:
         """Send an owner's deferred unlocks before it locks again; sent later, they could release the new lock."""
         while True:
             with self._lock:
-                owed = [lock for lock in self._owed if (lock.inode, lock.is_flock, lock.owner) == owner]
-                is_paid = self._paid == owner
-                if not owed and not is_paid:
+                deferred = [lock for lock in self._deferred_unlocks if (lock.inode, lock.is_flock, lock.owner) == owner]
+                is_unlocking = self._unlocking_owner == owner
+                if not deferred and not is_unlocking:
                     return
-                if not is_paid:
-                    self._owed.remove(owed[0])
-            if is_paid:
-                with self._paying:  # wait for the in-flight unlock
+                if not is_unlocking:
+                    self._deferred_unlocks.remove(deferred[0])
+            if is_unlocking:
+                with self._unlock_mutex:  # wait for the in-flight unlock
                     continue
             try:
-                self.release(owed[0])
+                self.release(deferred[0])
             except BaseException:
-                self.owe(owed[0])
+                self.owe(deferred[0])
                 raise
 
     def _pay(self) -> None:
         """Send one deferred unlock."""
-        with self._paying:
+        with self._unlock_mutex:
             with self._lock:
-                if not self._owed:
+                if not self._deferred_unlocks:
                     return
-                lock = self._owed.pop(0)
-                self._paid = lock.inode, lock.is_flock, lock.owner
+                lock = self._deferred_unlocks.pop(0)
+                self._unlocking_owner = lock.inode, lock.is_flock, lock.owner
             try:
                 self.give_up(lock)
             finally:
-                self._paid = None
+                self._unlocking_owner = None
 
     def close(self) -> None:
         """Release all locks, waiting at most `END_TIMEOUT_S` for the masters."""
         self._is_closed.set()
-        if self._is_known and self._held:
+        if self._is_registered and self._held:
             self._timeout_s = min(self._timeout_s, END_TIMEOUT_S)
             with suppress(DfsError):
-                self._keep(self.id, is_last=True)
+                self._renew_lease(self.id, is_last=True)
 
-    def _keep(self, holder: bytes, *, is_last: bool = False) -> None:
+    def _renew_lease(self, holder: bytes, *, is_last: bool = False) -> None:
         self._change(lambda call: m.KeepLocks(call, holder, is_last), m.Done)
 
     def _lose(self, holder: bytes, error: DfsError) -> None:
@@ -194,29 +194,29 @@ class LockHolder(Caller):
         with self._lock:
             if self.id != holder:
                 return
-            if self._is_known:
+            if self._is_registered:
                 log.error("locks_lost", count=len(self._held), reason=error.message)
-            self.id, self._is_known, self._is_unsure = bytes(new_session_id()), False, False
+            self.id, self._is_registered, self._needs_fetch = bytes(new_session_id()), False, False
             self._held.clear()
-            self._owed.clear()
+            self._deferred_unlocks.clear()
 
     def _renew(self) -> None:
         """Renew the lease and send deferred unlocks while this client has locks (thread entry point)."""
-        pause_s = 0.0 if self._is_unsure else RENEW_S
+        pause_s = 0.0 if self._needs_fetch else RENEW_S
         while not self._is_closed.wait(pause_s):
             with self._lock:
-                if not self._held and not self._owed and not self._is_unsure:
-                    self._is_known, self._renewer = False, None
+                if not self._held and not self._deferred_unlocks and not self._needs_fetch:
+                    self._is_registered, self._renewer = False, None
                     return
                 holder = self.id
             pause_s = RENEW_S
             try:
-                self._learn()
+                self._fetch_held()
                 with self._lock:
-                    holder, is_known = self.id, self._is_known
-                if is_known:  # otherwise the first lock is in flight, and a renewal would report it as lost
-                    self._keep(holder)
-                for _ in range(len(self._owed)):
+                    holder, is_registered = self.id, self._is_registered
+                if is_registered:  # otherwise the first lock is in flight, and a renewal would report it as lost
+                    self._renew_lease(holder)
+                for _ in range(len(self._deferred_unlocks)):
                     self._pay()
             except Conflict as error:
                 self._lose(holder, error)

@@ -115,15 +115,15 @@ class DfsFile(io.RawIOBase):
             return
         chunks: dict[int, tuple[Located, list[Slice]]] = {}
         for start, view in wanted:
-            self._cut(start, view, chunks)
+            self._split_range(start, view, chunks)
         cancellation = Cancellation()
 
         def read(item: tuple[Located, list[Slice]]) -> None:
-            located, cuts = item
-            first = min(cut.offset for cut in cuts)
-            length = max(cut.offset + len(cut.view) for cut in cuts) - first
-            reading = RangeReading(located.plan(first, length), cancellation, cuts)
-            self._reader.read(reading, relocate=located.noting(self._relocate), path=self.name)
+            located, slices = item
+            first = min(part.offset for part in slices)
+            length = max(part.offset + len(part.view) for part in slices) - first
+            reading = RangeReading(located.plan(first, length), cancellation, slices)
+            self._reader.read(reading, relocate=located.caching(self._relocate), path=self.name)
 
         for _ in in_order(read, chunks.values(), cancellation, workers=self._parallel, window=2 * self._parallel):
             pass
@@ -143,7 +143,7 @@ class DfsFile(io.RawIOBase):
         self._reader.read_range(located, offset, view, relocate=self._relocate, path=self.name)
         return True
 
-    def _cut(self, start: int, view: memoryview, chunks: dict[int, tuple[Located, list[Slice]]]) -> None:
+    def _split_range(self, start: int, view: memoryview, chunks: dict[int, tuple[Located, list[Slice]]]) -> None:
         """Split a range by extent and add the parts to `chunks`; read long ranges and the open tail immediately."""
         end = start + len(view)
         if len(view) > RANGE_SIZE_MAX or end > self._sealed_size:
@@ -192,14 +192,14 @@ class DfsFile(io.RawIOBase):
         view = memoryview(buffer).cast("B")
         with self._lock:
             view = view[: self._left(len(view))]
-            ahead = self._read_on()
+            ahead = self._sequential_readahead()
             try:
                 if ahead is None:
                     self._fill([(self._position, view)])
                 else:
                     ahead.fill(view)
             except BaseException:
-                self._end_run()  # the readahead state is undefined after a partial read
+                self._stop_readahead()  # the readahead state is undefined after a partial read
                 raise
             self._position = self._last_end = self._position + len(view)
             return len(view)
@@ -208,11 +208,11 @@ class DfsFile(io.RawIOBase):
         """Read `size` bytes, fewer only at end of file. By default, read to the end."""
         with self._lock:
             length = self._left(size)
-            ahead = self._read_on()
+            ahead = self._sequential_readahead()
             try:
                 data = self.read_at(self._position, length) if ahead is None else ahead.read(length)
             except BaseException:
-                self._end_run()  # as in `readinto`
+                self._stop_readahead()  # as in `readinto`
                 raise
             self._position = self._last_end = self._position + length
             return data
@@ -227,10 +227,10 @@ class DfsFile(io.RawIOBase):
         left = max(0, self.size - self._position)
         return left if size is None or size < 0 else min(size, left)
 
-    def _read_on(self) -> ReadAhead | None:
+    def _sequential_readahead(self) -> ReadAhead | None:
         """Return the readahead state if this read is sequential, else None. The caller holds the lock."""
         if self._ahead is not None and self._ahead.position != self._position:
-            self._end_run()
+            self._stop_readahead()
         if self._ahead is None and self._position == self._last_end:
             self._ahead = self._read_ahead(self._position, self.size)
         return self._ahead
@@ -246,7 +246,7 @@ class DfsFile(io.RawIOBase):
             path=self.name,
         )
 
-    def _end_run(self) -> None:
+    def _stop_readahead(self) -> None:
         ahead, self._ahead = self._ahead, None
         if ahead is not None:
             ahead.close()
@@ -257,7 +257,7 @@ class DfsFile(io.RawIOBase):
         """Close the file and cancel readahead. Idempotent."""
         if not self.closed and hasattr(self, "_lock") and self._owner.is_here:
             with self._lock:
-                self._end_run()
+                self._stop_readahead()
         super().close()
 
     def _check_open(self) -> None:
@@ -289,7 +289,7 @@ class ExtentTable:
         self._pages: OrderedDict[int, Sequence[Located]] = OrderedDict()
         self._end = 0  # file offset up to which pages are known
         self._has_more = True
-        self._take(0, first)
+        self._cache_page(0, first)
 
     def find(self, offset: int) -> Located | None:
         """Return the extent that contains `offset`, or None beyond the last one. Errors of `locate` propagate."""
@@ -302,7 +302,7 @@ class ExtentTable:
                 self._firsts.append(self._firsts[-1] + len(known))
                 self._offsets.append(self._end)
                 try:
-                    self._take(number, self._locate(self._firsts[number]))
+                    self._cache_page(number, self._locate(self._firsts[number]))
                 except BaseException:
                     del self._firsts[number:], self._offsets[number:]
                     raise
@@ -312,11 +312,11 @@ class ExtentTable:
     def _page(self, number: int) -> Sequence[Located]:
         page = self._pages.get(number)
         if page is None:
-            page = self._take(number, self._locate(self._firsts[number]))
+            page = self._cache_page(number, self._locate(self._firsts[number]))
         self._pages.move_to_end(number)
         return page
 
-    def _take(self, number: int, reply: LocateReply) -> Sequence[Located]:
+    def _cache_page(self, number: int, reply: LocateReply) -> Sequence[Located]:
         """Add a page to the cache. The caller holds the lock."""
         if reply.first_offset != self._offsets[number] or (number and not reply.extents):
             raise ProtocolError("a master returned the wrong page of extents; check that its version matches")

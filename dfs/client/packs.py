@@ -26,7 +26,7 @@ from dfs.net.parts import NewExtent, PackedFile
 
 PACK_SIZE: Final = 4 * 1024 * 1024  # bytes; small, so that one surviving file does not pin much dead space
 PACKED_FILE_SIZE_MAX: Final = 1024 * 1024  # bytes; a larger file gets chunks of its own
-PACKS_AT_ONCE: Final = 3  # overlaps storing and committing; about 20 MiB of memory with the packs being filled
+CONCURRENT_PACKS: Final = 3  # overlaps storing and committing; about 20 MiB of memory with the packs being filled
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ class Packer:
     def run(self, items: Iterable[PackItem]) -> None:
         """Store all items and report each to `events`; raise the error that aborted the run, if any."""
         stored = in_order(
-            self._store, self._packs(items), self.cancellation, workers=PACKS_AT_ONCE, window=PACKS_AT_ONCE
+            self._store, self._packs(items), self.cancellation, workers=CONCURRENT_PACKS, window=CONCURRENT_PACKS
         )
         for _ in stored:
             pass

@@ -15,7 +15,7 @@ from dfs.clock import Deadline
 from dfs.errors import Overloaded
 from dfs.net.blocking import Channel
 
-LEAVE_WAIT_S = 5.0  # for the threads of an abandoned transfer, which exit as soon as they see the cancellation
+ABANDON_WAIT_S = 5.0  # for the threads of an abandoned transfer, which exit as soon as they see the cancellation
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -119,7 +119,7 @@ def in_order(
 
     A single item runs on the calling thread. If one item fails, the others are cancelled and joined before the error
     propagates, so no worker writes afterwards. If the caller closes the generator, the join waits at most
-    `LEAVE_WAIT_S`.
+    `ABANDON_WAIT_S`.
     """
     iterator = iter(items)
     head = deque(itertools.islice(iterator, 2))
@@ -131,7 +131,7 @@ def in_order(
         return
     own: list[threading.Thread] = []
     executor = ThreadPoolExecutor(workers, "dfs-transfer", initializer=lambda: own.append(threading.current_thread()))
-    is_left = False
+    is_abandoned = False
     waiting: deque[Future[R]] = deque()
     try:
         for item in all_items:
@@ -144,21 +144,21 @@ def in_order(
         while waiting:
             yield waiting.popleft().result()
     except BaseException as error:
-        is_left = isinstance(error, GeneratorExit)
+        is_abandoned = isinstance(error, GeneratorExit)
         cancellation.cancel()
         raise
     finally:
-        executor.shutdown(wait=not is_left, cancel_futures=True)
-        if is_left:
-            _wait_a_while(own)
+        executor.shutdown(wait=not is_abandoned, cancel_futures=True)
+        if is_abandoned:
+            _join_with_timeout(own)
 
 
-def _wait_a_while(threads: list[threading.Thread]) -> None:
+def _join_with_timeout(threads: list[threading.Thread]) -> None:
     """Join cancelled threads, with a timeout.
 
     The garbage collector may run this on one of those threads, or while holding a lock that they need.
     """
-    deadline = Deadline.after(LEAVE_WAIT_S)
+    deadline = Deadline.after(ABANDON_WAIT_S)
     for thread in threads:
         if thread is not threading.current_thread():
             thread.join(deadline.remaining_s())

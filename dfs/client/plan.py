@@ -96,7 +96,7 @@ class Located:
         place = self.offset + start - self.extent.chunk_offset
         return ReadPlan(self.index, self.extent, place, start, length, start, length, self.replicas)
 
-    def noting(self, relocate: Relocate) -> Relocate:
+    def caching(self, relocate: Relocate) -> Relocate:
         """Wrap `relocate` so that the new locations are also cached here for later reads."""
 
         def relocated(plan: ReadPlan, deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
@@ -135,9 +135,9 @@ def plan_reads(page: LocateReply, first_index: int, *, start: int, end: int, pie
         offset += extent.length
 
 
-def pick(servers: Sequence[ServerInfo], places: Iterable[int]) -> tuple[ServerInfo, ...]:
+def pick(servers: Sequence[ServerInfo], indexes: Iterable[int]) -> tuple[ServerInfo, ...]:
     """Return the servers at the given indexes of a master's reply, skipping indexes that are out of range."""
-    return tuple(servers[place] for place in places if 0 <= place < len(servers))
+    return tuple(servers[place] for place in indexes if 0 <= place < len(servers))
 
 
 def clip_range(size: int, offset: int, length: int | None) -> tuple[int, int]:
@@ -149,18 +149,18 @@ def clip_range(size: int, offset: int, length: int | None) -> tuple[int, int]:
 # --- retries --------------------------------------------------------------------------------------------
 
 
-def backoff_s(attempt: int, noise: float) -> float:
-    """Return the delay before retry number `attempt` (from 1), with jitter from `noise` in [0, 1)."""
+def backoff_s(attempt: int, jitter: float) -> float:
+    """Return the delay before retry number `attempt` (from 1), with jitter from `jitter` in [0, 1)."""
     longest = min(BACKOFF_MAX_S, BACKOFF_FIRST_S * (1 << min(attempt - 1, 30)))
-    return longest * (0.5 + noise / 2)
+    return longest * (0.5 + jitter / 2)
 
 
-def attempt_timeout_s(first_s: float, silences: int) -> float:
-    """Return the timeout for a master that has already timed out `silences` times in this call.
+def attempt_timeout_s(first_s: float, timeouts: int) -> float:
+    """Return the timeout for a master that has already timed out `timeouts` times in this call.
 
     It starts short, so that a paused master does not use up the deadline, and grows so that a slow one can reply.
     """
-    return first_s * min(1 << min(silences, 30), ATTEMPT_GROWTH_MAX)
+    return first_s * min(1 << min(timeouts, 30), ATTEMPT_GROWTH_MAX)
 
 
 class MasterRound:
@@ -170,10 +170,10 @@ class MasterRound:
     was already tried in this round, so redirect loops terminate.
     """
 
-    def __init__(self, known: Sequence[str], leader: str | None, silent: Collection[str]) -> None:
-        talking = [address for address in known if address not in silent]
-        self._silent = silent if talking else ()
-        self._waiting = sorted(talking or known, key=lambda address: address != leader)
+    def __init__(self, known: Sequence[str], leader: str | None, unresponsive: Collection[str]) -> None:
+        responsive = [address for address in known if address not in unresponsive]
+        self._unresponsive = unresponsive if responsive else ()
+        self._waiting = sorted(responsive or known, key=lambda address: address != leader)
         self._asked: set[str] = set()
 
     def next(self) -> str | None:
@@ -186,7 +186,7 @@ class MasterRound:
 
     def hint(self, address: str) -> None:
         """Try `address` next, because it was reported to be the leader."""
-        if address in self._asked or address in self._silent or len(self._asked) >= MASTERS_MAX:
+        if address in self._asked or address in self._unresponsive or len(self._asked) >= MASTERS_MAX:
             return
         if address in self._waiting:
             self._waiting.remove(address)
@@ -201,7 +201,7 @@ def patience_s(usual_s: float, timeout_s: float) -> float:
     return min(usual_s, timeout_s / 2)
 
 
-def blamed(error: DfsError, chain: Sequence[ServerInfo]) -> tuple[ServerInfo, ...]:
+def servers_to_exclude(error: DfsError, chain: Sequence[ServerInfo]) -> tuple[ServerInfo, ...]:
     """Return the servers to exclude when a failed write is retried.
 
     These are the servers that the error names, or else the head of the chain. An expired token excludes none.
@@ -233,12 +233,12 @@ class ServerHealth:
         """Return the recently failed servers, which new chunks should avoid."""
         return {key for key, until in self._bad_until_s.copy().items() if until > now_s}
 
-    def is_troubled(self, now_s: float) -> bool:
+    def has_recent_failures(self, now_s: float) -> bool:
         """Return whether any server recently failed or was slow, in which case a cached `order` may be stale."""
         if not (self._bad_until_s or self._slow_until_s):
             return False
-        marks = [*self._bad_until_s.copy().values(), *self._slow_until_s.copy().values()]
-        return max(marks, default=0.0) > now_s
+        expiries = [*self._bad_until_s.copy().values(), *self._slow_until_s.copy().values()]
+        return max(expiries, default=0.0) > now_s
 
     def slowed(self, server: ServerInfo, now_s: float) -> None:
         """Record that a server was slow, which deprioritizes it for `SERVER_SLOW_S`."""
@@ -271,6 +271,6 @@ class ServerHealth:
                 good.setdefault(distance(server), []).append(server)
         ordered: list[ServerInfo] = []
         for _, group in sorted(good.items()) if len(good) > 1 else good.items():
-            cut = turn % len(group)
-            ordered += [*group[cut:], *group[:cut]]
+            shift = turn % len(group)
+            ordered += [*group[shift:], *group[:shift]]
         return [*ordered, *rest[0], *rest[1], *rest[2]]

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 ENVIRONMENT_KEY: Final = "DFS_SETTINGS"
 FILE_NAME: Final = "metadata.json"
 MASTERS_MAX: Final = 16  # duplicates dfs.client.plan.MASTERS_MAX, whose import would slow down `dfs pwd`
-NOWHERE: Final = Path("/nonexistent")  # used without a home directory: defaults apply, and saving fails
+NO_HOME_DIRECTORY: Final = Path("/nonexistent")  # used without a home directory: defaults apply, and saving fails
 FILE_SIZE_MAX: Final = 1024 * 1024  # bytes; a larger file is treated as damaged
 OUTPUTS: Final = ("text", "json")
 TIMEOUT_S_MAX: Final = 24 * 3600.0
@@ -40,10 +40,10 @@ def settings_path(environ: Mapping[str, str]) -> Path:
     if explicit:
         return Path(explicit).expanduser()
     try:
-        folder = Path(platformdirs.user_config_dir("dfs"))
+        directory = Path(platformdirs.user_config_dir("dfs"))
     except RuntimeError:  # no HOME and no passwd entry, as in a container
-        return NOWHERE / FILE_NAME
-    return (folder if folder.is_absolute() else NOWHERE) / FILE_NAME
+        return NO_HOME_DIRECTORY / FILE_NAME
+    return (directory if directory.is_absolute() else NO_HOME_DIRECTORY) / FILE_NAME
 
 
 @dataclass(slots=True, kw_only=True)
@@ -72,8 +72,8 @@ class Settings:
 
     def check(self) -> None:
         """Raise `ConfigError` for the first invalid value."""
-        for key, (is_possible, wanted) in _RULES.items():
-            if not is_possible(getattr(self, key)):
+        for key, (is_valid, wanted) in _RULES.items():
+            if not is_valid(getattr(self, key)):
                 raise ConfigError(f"the setting {key!r} must be {wanted}")
 
     @classmethod
@@ -91,9 +91,9 @@ class Settings:
         except OSError as error:
             raise ConfigError(f"cannot read the settings file {path}: {error.strerror or error}") from None
         except (ValueError, RecursionError) as error:
-            raise ConfigError(f"the settings file {path} is damaged ({error}); {_way_out(path)}") from None
+            raise ConfigError(f"the settings file {path} is damaged ({error}); {_repair_advice(path)}") from None
         if not isinstance(values, dict):
-            raise ConfigError(f"the settings file {path} does not hold a JSON object; {_way_out(path)}")
+            raise ConfigError(f"the settings file {path} does not hold a JSON object; {_repair_advice(path)}")
         known = {key: values.pop(key) for key in KEYS if key in values}
         for typed in [key for key in values if key.lower() in KEYS]:  # accept uppercase keys from manual edits
             known.setdefault(typed.lower(), values.pop(typed))
@@ -102,7 +102,7 @@ class Settings:
         try:
             return cls(**known, unknown=values)
         except ConfigError as error:
-            raise ConfigError(f"the settings file {path} is damaged: {error}; {_way_out(path)}") from None
+            raise ConfigError(f"the settings file {path} is damaged: {error}; {_repair_advice(path)}") from None
 
     def read_rules(self) -> ReadRules:
         """Return the read options that these settings select."""
@@ -191,5 +191,5 @@ def _replace_file(target: Path, data: bytes) -> None:
         raise
 
 
-def _way_out(path: Path) -> str:
+def _repair_advice(path: Path) -> str:
     return f"repair it, or reset the settings with: rm {shell_quote(str(path))}"

@@ -30,8 +30,8 @@ from dfs.net.parts import Kind, LocatedExtent, LocatedFile, ServerInfo
 
 RUN_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes in one request
 GAP_MAX: Final = 256 * 1024  # largest gap between two files of a run, in bytes
-RUNS_AT_ONCE: Final = 3
-BAD_SHARE: Final = 10  # after a failed read, skip its servers for this multiple of the time it took
+CONCURRENT_RUNS: Final = 3
+SKIP_FACTOR: Final = 10  # after a failed read, skip its servers for this multiple of the time it took
 
 log = get_logger(__name__)
 
@@ -64,7 +64,7 @@ class Run:
     items: tuple[UnpackItem, ...]
 
 
-class SilentServers:
+class UnresponsiveServers:
     """A circuit breaker for chunk servers that failed during a batch read.
 
     Files stored only on those servers fail fast for a while; otherwise each of thousands of files would time out.
@@ -77,21 +77,21 @@ class SilentServers:
     def check(self, path: str, holders: frozenset[ServerId]) -> None:
         """Raise if all `holders`, the servers that store `path`, failed recently."""
         now_s = time.monotonic()
-        is_vain = holders and all(self._until_s.get(server, 0.0) > now_s for server in holders)
-        if is_vain and self._error is not None:
+        all_failed = holders and all(self._until_s.get(server, 0.0) > now_s for server in holders)
+        if all_failed and self._error is not None:
             raise type(self._error)(f"{path!r} was skipped because its servers are unresponsive: {self._error.message}")
 
     @contextmanager
-    def heeded(self, path: str, holders: frozenset[ServerId]) -> Iterator[None]:
+    def guard(self, path: str, holders: frozenset[ServerId]) -> Iterator[None]:
         """Guard a read: fail fast as `check` does, and record the servers if the read times out or cannot connect."""
         self.check(path, holders)
-        begun_s = time.monotonic()
+        started_s = time.monotonic()
         try:
             yield
         except (ConnectionFailed, DeadlineExceeded) as error:
             self._error, now_s = error, time.monotonic()
-            vain_s = min(SERVER_BAD_S, BAD_SHARE * (now_s - begun_s))  # short if a restarting server refused
-            self._until_s.update(dict.fromkeys(holders, now_s + vain_s))
+            skip_s = min(SERVER_BAD_S, SKIP_FACTOR * (now_s - started_s))  # short if a restarting server refused
+            self._until_s.update(dict.fromkeys(holders, now_s + skip_s))
             raise
 
 
@@ -133,12 +133,16 @@ class Unpacker:
     events: UnpackEvents
     overwrite: bool
     cancellation: Cancellation = field(default_factory=Cancellation)
-    silent: SilentServers = field(default_factory=SilentServers)
+    unresponsive: UnresponsiveServers = field(default_factory=UnresponsiveServers)
 
     def run(self, pages: Iterable[tuple[LocateManyReply, list[UnpackItem]]]) -> None:
         """Download all items and report each to `events`; raise the error that aborted the run, if any."""
         done = in_order(
-            lambda work: work(), self._works(pages), self.cancellation, workers=RUNS_AT_ONCE, window=2 * RUNS_AT_ONCE
+            lambda work: work(),
+            self._works(pages),
+            self.cancellation,
+            workers=CONCURRENT_RUNS,
+            window=2 * CONCURRENT_RUNS,
         )
         for _ in done:
             pass
@@ -155,7 +159,7 @@ class Unpacker:
     def _fetch(self, page: LocateManyReply, run: Run, holders: frozenset[ServerId]) -> None:
         self.cancellation.check()
         try:
-            with self.silent.heeded(run.items[0].path, holders):
+            with self.unresponsive.guard(run.items[0].path, holders):
                 data = read_run(self.reader, page, run, self.cancellation)
         except DfsError as error:
             log.warning("run_not_read", handle=page.chunks[run.chunk].handle, code=error.code, reason=error.message)
@@ -188,9 +192,9 @@ def read_run(reader: ReplicaReader, page: LocateManyReply, run: Run, cancellatio
     plan = ReadPlan(run.start // BLOCK_SIZE, extent, 0, run.start, size, run.start, size, servers)
     data = memoryview(bytearray(size))
     reading = BlockReading(plan, cancellation, IntoMemory(run.start, data))
-    reader.read(reading, relocate=_do_not, path=run.items[0].path)
+    reader.read(reading, relocate=_no_relocation, path=run.items[0].path)
     return data
 
 
-def _do_not(_plan: ReadPlan, _deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
+def _no_relocation(_plan: ReadPlan, _deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
     raise ConnectionFailed("the batch read failed; its files must be read individually")

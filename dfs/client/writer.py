@@ -33,7 +33,7 @@ AHEAD_SIZE: Final = 32 * 1024 * 1024  # bytes that may be buffered while the pre
 MEMORY_SIZE: Final = 4 * PIECE_SIZE  # bytes per mmap call: two huge pages
 SENDERS_MAX: Final = 2  # chunks of one file in flight; each involves several servers
 PAUSE_S: Final = 1.0  # stop streaming a chunk if the program does not fill a piece within this time
-HELD_S: Final = 20.0  # the same limit while the program is blocked by backpressure; servers wait a minute
+BLOCKED_S: Final = 20.0  # the same limit while the program is blocked by backpressure; servers wait a minute
 
 
 def checked_mode(mode: str, *text_options: str | None) -> str:
@@ -114,7 +114,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         self.head = bytearray()
         self._sending: _Sending | None = None
         self._error: BaseException | None = None  # the error of a failed `write` or `close`
-        self._is_over = False  # committed or discarded
+        self._is_finished = False  # committed or discarded
         self._owner = ForkGuard()
         self._lock = threading.RLock()
 
@@ -177,7 +177,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         """Commit a closed file that was opened with `commit=False`."""
         if self._error is not None:
             raise self._error
-        if self._is_over:
+        if self._is_finished:
             raise InvalidArgument(f"{self.name!r} was already committed or discarded; open it again to rewrite it")
         if self._sending is None:
             status = self.upload.store(io.BytesIO(self.head), self._commit, self.replication)
@@ -193,7 +193,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         True unless it was committed or deliberately discarded. A file that failed is included, so that the transaction
         fails too.
         """
-        return not self._is_over or self._error is not None
+        return not self._is_finished or self._error is not None
 
     def stored(self) -> tuple[NewChunk, ...]:
         """Return the uploaded chunks of a closed, uncommitted file. Data that was not uploaded is in `head`."""
@@ -207,11 +207,11 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         """Mark the file as committed and release its buffers. Transactions call this after their commit."""
         if self._sending is not None:
             self._sending.leave(is_abandoned=False)
-        self._sending, self.head, self._is_over = None, bytearray(), True
+        self._sending, self.head, self._is_finished = None, bytearray(), True
 
     def discard(self) -> None:
         """Close the file without storing it. Has no effect after the commit."""
-        sending, self._sending, self.head, self._is_over = self._sending, None, bytearray(), True
+        sending, self._sending, self.head, self._is_finished = self._sending, None, bytearray(), True
         super().close()
         if sending is not None and self._owner.is_here:
             sending.leave(is_abandoned=True)
@@ -303,7 +303,7 @@ class _GrowingChunk:
         self.length = 0
         self.is_whole = False
         self.has_sender = False
-        self.is_held = False  # the program is blocked by backpressure, which does not count as a pause
+        self.is_blocked = False  # the program is blocked by backpressure, which does not count as a pause
         self.memory: list[memoryview] = []  # pieces, all full but the last
         self.stored: NewChunk | None = None
         self._changed = changed
@@ -326,7 +326,7 @@ class _GrowingChunk:
         while not self._changed.wait_for(lambda: self.is_whole or self.length >= length, PAUSE_S):
             self._cancellation.check()
             waited_s += PAUSE_S
-            if not self.is_held or waited_s > HELD_S:
+            if not self.is_blocked or waited_s > BLOCKED_S:
                 raise _Pause
         self._cancellation.check()
 
@@ -397,9 +397,9 @@ class _Sending:
             self._chunks.append(_GrowingChunk(offset, self._changed, self._cancellation))
         chunk = self._chunks[-1]
         with self._changed:
-            chunk.is_held = True
+            chunk.is_blocked = True
             self._changed.wait_for(lambda: self._left or self._error or self._cancellation.is_cancelled)
-            chunk.is_held = False
+            chunk.is_blocked = False
             self._check()
             self._left -= 1
             self._free = self._free or _new_pieces()

@@ -14,10 +14,10 @@ from dfs.client.parallel import Cancellation, in_order
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.unpacking import (
     Run,
-    SilentServers,
     Unpacker,
     UnpackEvents,
     UnpackItem,
+    UnresponsiveServers,
     holders_of,
     is_packable,
     plan_runs,
@@ -31,8 +31,8 @@ from dfs.net.parts import LocatedFile
 
 PATHS_SIZE_MAX: Final = 256 * 1024  # total characters of the paths in one request
 HELD_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes of content buffered before the first result is yielded
-READS_AT_ONCE: Final = 4
-NOBODY: Final = frozenset[ServerId]()
+CONCURRENT_READS: Final = 4
+NO_SERVERS: Final = frozenset[ServerId]()
 
 Content = bytes | DfsError
 Locate = Callable[[Sequence[str]], LocateManyReply]
@@ -66,35 +66,35 @@ class ManyReader:
 
     def run(self, paths: Iterable[str]) -> Iterator[tuple[str, Content]]:
         """Yield (path, content or error) for each path, in order."""
-        silent = SilentServers()
+        unresponsive = UnresponsiveServers()
         for named, page in located_pages(self.locate, paths):
-            told = {file.path: file for file in page.files}
+            located = {file.path: file for file in page.files}
             holders = _holders(page)
-            for some in _slices(named, told):
-                found = self._contents(some, page, told, holders, silent)
-                yield from ((path, found[path]) for path in some)
+            for group in _slices(named, located):
+                found = self._contents(group, page, located, holders, unresponsive)
+                yield from ((path, found[path]) for path in group)
 
     def _contents(
         self,
         paths: Sequence[str],
         page: LocateManyReply,
-        told: dict[str, LocatedFile],
+        located: dict[str, LocatedFile],
         holders: dict[str, frozenset[ServerId]],
-        silent: SilentServers,
+        unresponsive: UnresponsiveServers,
     ) -> dict[str, Content]:
         packed = [
-            UnpackItem(told[path], path, Path())
+            UnpackItem(located[path], path, Path())
             for path in dict.fromkeys(paths)
-            if path in told and is_packable(told[path])
+            if path in located and is_packable(located[path])
         ]
         found: dict[str, Content] = {item.path: b"" for item in packed}
         cancellation = Cancellation()
 
-        def read_alone(some: Iterable[str]) -> dict[str, Content]:
+        def read_alone(group: Iterable[str]) -> dict[str, Content]:
             contents: dict[str, Content] = {}
-            for path in some:
+            for path in group:
                 try:
-                    with silent.heeded(path, holders.get(path, NOBODY)):
+                    with unresponsive.guard(path, holders.get(path, NO_SERVERS)):
                         contents[path] = self.read_alone(path)
                 except DfsError as error:
                     contents[path] = error
@@ -103,7 +103,7 @@ class ManyReader:
         def read_packed(run: Run) -> dict[str, Content]:
             first = run.items[0].path
             try:
-                silent.check(first, holders[first])
+                unresponsive.check(first, holders[first])
                 data = read_run(self.reader, page, run, cancellation)
             except DfsError as error:
                 log.warning("run_not_read", path=first, code=error.code, reason=error.message)
@@ -113,8 +113,10 @@ class ManyReader:
         runs = plan_runs(packed, [chunk.length for chunk in page.chunks])
         works: list[Callable[[], dict[str, Content]]] = [partial(read_packed, run) for run in runs]
         works += [partial(read_alone, [path]) for path in dict.fromkeys(paths) if path not in found]
-        for some in in_order(lambda work: work(), works, cancellation, workers=READS_AT_ONCE, window=2 * READS_AT_ONCE):
-            found |= some
+        for group in in_order(
+            lambda work: work(), works, cancellation, workers=CONCURRENT_READS, window=2 * CONCURRENT_READS
+        ):
+            found |= group
         return found
 
 
@@ -144,19 +146,19 @@ def _batches(paths: Iterable[str]) -> Iterator[list[str]]:
         yield batch
 
 
-def _slices(paths: Sequence[str], told: dict[str, LocatedFile]) -> Iterator[list[str]]:
+def _slices(paths: Sequence[str], located: dict[str, LocatedFile]) -> Iterator[list[str]]:
     """Split the paths into groups whose content fits in `HELD_SIZE_MAX`; a larger file forms its own group."""
-    some: list[str] = []
+    group: list[str] = []
     size = 0
     for path in paths:
-        length = told[path].size if path in told else 0
-        if some and size + length > HELD_SIZE_MAX:
-            yield some
-            some, size = [], 0
-        some.append(path)
+        length = located[path].size if path in located else 0
+        if group and size + length > HELD_SIZE_MAX:
+            yield group
+            group, size = [], 0
+        group.append(path)
         size += length
-    if some:
-        yield some
+    if group:
+        yield group
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,12 +173,12 @@ class ManyFetcher:
     errors: list[DfsError] = field(default_factory=list)
     alone: SimpleQueue[str] = field(default_factory=SimpleQueue)
     holders: dict[str, frozenset[ServerId]] = field(default_factory=dict)  # single-extent files only
-    silent: SilentServers = field(default_factory=SilentServers)
+    unresponsive: UnresponsiveServers = field(default_factory=UnresponsiveServers)
 
     def run(self, *, overwrite: bool) -> None:
         """Download all files; raise the first error after the others are done."""
         events = UnpackEvents(
-            fetched=lambda item: self._tell(item.path),
+            fetched=lambda item: self._report_fetched(item.path),
             failed=lambda _, error: self.errors.append(error),
             left_over=lambda item: self.alone.put(item.path),
         )
@@ -200,7 +202,7 @@ class ManyFetcher:
         target = self.local[path]
         try:
             try:
-                with self.silent.heeded(path, self.holders.get(path, NOBODY)):
+                with self.unresponsive.guard(path, self.holders.get(path, NO_SERVERS)):
                     self.get(path, target)
             except IsADirectory as error:
                 if error.filename == str(target):  # the local target is the directory, not the source
@@ -212,8 +214,8 @@ class ManyFetcher:
         except OSError as error:
             self.errors.append(local_error(error, "make", target))
             return
-        self._tell(path)
+        self._report_fetched(path)
 
-    def _tell(self, path: str) -> None:
+    def _report_fetched(self, path: str) -> None:
         if self.fetched is not None:
             self.fetched(path, self.local[path])

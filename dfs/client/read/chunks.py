@@ -43,7 +43,7 @@ VERIFY_TIMEOUT_S = 5.0  # for a server to verify a suspect replica; it continues
 QUANTILE: Final = 0.95  # of recent first-byte latencies
 SAMPLES_MAX: Final = 200  # latencies kept for each size class
 SAMPLES_MIN: Final = 20  # samples needed before the quantile is used
-REVIEW_EVERY: Final = 16  # the quantile is recomputed after this many samples
+RECOMPUTE_EVERY: Final = 16  # the quantile is recomputed after this many samples
 PATIENCE_MIN_S: Final = 0.02  # minimum hedge delay; shorter delays are scheduling noise
 PATIENCE_FIRST_S: Final = 0.5  # initial and maximum hedge delay
 PATIENCE_FACTOR: Final = 2.0  # hedge delay as a multiple of the quantile
@@ -119,10 +119,10 @@ class ReplicaReader:
         rounds = 0
         while True:
             reading.stall_s = self.stall_s(rounds)
-            may_get_better = self._read_round(reading)
+            is_retryable = self._read_round(reading)
             if not reading.left:
                 return
-            if not may_get_better:
+            if not is_retryable:
                 raise _unreadable(reading, path)
             rounds += 1
             time.sleep(min(backoff_s(rounds, draw()), reading.deadline.remaining_s()))
@@ -153,7 +153,7 @@ class ReplicaReader:
         if not any(extent.handle):  # a hole
             view[:] = bytes(len(view))
             return
-        if now_s >= located.first_until_s or self._health.is_troubled(now_s):
+        if now_s >= located.first_until_s or self._health.has_recent_failures(now_s):
             order = self._order(located.replicas, now_s, located.index)
             located.first, located.first_until_s = order[0] if order else None, now_s + FIRST_AGE_S
         server, hedging = located.first, self._hedging
@@ -181,7 +181,7 @@ class ReplicaReader:
                 raise
             asked = Asked(server, channel, now_s, error)
         reading = RangeReading(located.plan(offset, len(view)), Cancellation(), (Slice(offset, view),), asked)
-        self.read(reading, relocate=located.noting(relocate), path=path)
+        self.read(reading, relocate=located.caching(relocate), path=path)
 
     def ask(self, located: Located, start: int, length: int) -> Asked | None:
         """Request blocks from an extent's preferred replica; the caller receives the reply.
@@ -192,7 +192,7 @@ class ReplicaReader:
         self._owner.check()
         extent, now_s = located.extent, time.monotonic()
         order = self._order(located.replicas, now_s, located.index)
-        if extent.content or not any(extent.handle) or not order or self._has_in_memory(order[0], extent, start):
+        if extent.content or not any(extent.handle) or not order or self._is_cached_locally(order[0], extent, start):
             return None
         server = order[0]
         try:
@@ -221,7 +221,7 @@ class ReplicaReader:
         """Return how long to wait for the first byte of a reply before it counts as late."""
         return PATIENCE_FIRST_S if self._hedging is None else self._hedging.patience_s(size)
 
-    def _has_in_memory(self, server: ServerInfo, extent: LocatedExtent, start: int) -> bool:
+    def _is_cached_locally(self, server: ServerInfo, extent: LocatedExtent, start: int) -> bool:
         """Return whether the block at `start` is in the local page cache, which suggests that later ones are too."""
         replica = None if self._distance(server) else self._local.find(server, extent)
         try:
@@ -231,7 +231,7 @@ class ReplicaReader:
         except errors.ChunkCorrupt:
             return True  # `read` will hit the same error and report it
 
-    def at_hand(self, extent: LocatedExtent, replicas: Sequence[ServerInfo]) -> LocalReplica | None:
+    def local_replica(self, extent: LocatedExtent, replicas: Sequence[ServerInfo]) -> LocalReplica | None:
         """Return an open local replica from a server that has not failed recently, or None."""
         self._owner.check()
         bad = self._health.bad(time.monotonic())
@@ -242,7 +242,7 @@ class ReplicaReader:
                     return replica
         return None
 
-    def refute(self, extent: LocatedExtent, replica: LocalReplica) -> None:
+    def report_corrupt(self, extent: LocatedExtent, replica: LocalReplica) -> None:
         """Drop a local replica that failed verification, and ask its server to verify it."""
         self._local.drop(replica.server, extent)
         self._report_replica(replica.server, extent)
@@ -252,7 +252,7 @@ class ReplicaReader:
 
         A replica that lost to a hedged request that then failed is tried once more at the end.
         """
-        may_get_better = not reading.replicas
+        is_retryable = not reading.replicas
         order = self._order(reading.replicas, time.monotonic(), reading.plan.extent_index)
         if (asked := reading.asked) is not None:
             order.sort(key=lambda server: server is not asked.server)
@@ -265,8 +265,8 @@ class ReplicaReader:
                 raise
             except DfsError as error:
                 reading.cancellation.check()
-                failure = self._note_failure(reading, error)
-                may_get_better = may_get_better or failure.retry is not Retry.NEVER
+                failure = self._record_failure(reading, error)
+                is_retryable = is_retryable or failure.retry is not Retry.NEVER
                 if reading.left < before:
                     reading.deadline = Deadline.after(self._timeout_s)
                 elif reading.deadline.has_passed:
@@ -276,7 +276,7 @@ class ReplicaReader:
             else:
                 self._health.worked(reading.server)
                 return True
-        return may_get_better
+        return is_retryable
 
     def _order(self, servers: Sequence[ServerInfo], now_s: float, turn: int) -> list[ServerInfo]:
         """Return `servers` in order of preference; `turn` spreads the load."""
@@ -293,7 +293,7 @@ class ReplicaReader:
             self._distances[server.address] = distance
         return distance
 
-    def _read_from(self, server: ServerInfo, rivals: Sequence[ServerInfo], reading: ChunkRead) -> None:
+    def _read_from(self, server: ServerInfo, alternatives: Sequence[ServerInfo], reading: ChunkRead) -> None:
         """Continue the read from one replica: from the local page cache if possible, then over the network."""
         if reading.asked is None or reading.asked.server is not server:  # an outstanding reply must be consumed in full
             self._read_locally(server, reading)
@@ -302,11 +302,11 @@ class ReplicaReader:
             return
         while reading.left:
             with self._asked(server, reading) as asked:
-                rival = self._rival(asked, rivals, reading)
-                if rival is None:
+                hedge_server = self._hedge_target(asked, alternatives, reading)
+                if hedge_server is None:
                     reading.receive(asked.channel)
                 else:
-                    self._race(asked.channel, rival, reading)
+                    self._read_hedged(asked.channel, hedge_server, reading)
             server = reading.server or server  # if the hedged request won, its server serves the rest
         self.count(remote=1)
 
@@ -342,7 +342,7 @@ class ReplicaReader:
                 server=server.address,
             ) from None
 
-    def _rival(self, asked: Asked, rivals: Sequence[ServerInfo], reading: ChunkRead) -> ServerInfo | None:
+    def _hedge_target(self, asked: Asked, alternatives: Sequence[ServerInfo], reading: ChunkRead) -> ServerInfo | None:
         """Wait up to the hedge delay; if the reply is late and the budget allows, return a replica to hedge to."""
         if self._hedging is None:
             return None
@@ -352,10 +352,10 @@ class ReplicaReader:
         self._hedging.answered(size, time.monotonic() - asked.at_s)
         if not is_late:
             return None
-        rival = next((rival for rival in rivals if rival.is_alive), None)
-        return rival if rival is not None and self._hedging.take() else None
+        hedge_server = next((hedge_server for hedge_server in alternatives if hedge_server.is_alive), None)
+        return hedge_server if hedge_server is not None and self._hedging.take() else None
 
-    def _race(self, channel: Channel, rival: ServerInfo, reading: ChunkRead) -> None:
+    def _read_hedged(self, channel: Channel, hedge_server: ServerInfo, reading: ChunkRead) -> None:
         """Send a hedged request and read from whichever replica replies first.
 
         The losing channel is closed, because its pending reply would be mistaken for the reply to the next request.
@@ -363,21 +363,24 @@ class ReplicaReader:
         self.count(hedged=1)
         with ExitStack() as stack:
             try:
-                other = stack.enter_context(self._asked(rival, reading)).channel
+                other = stack.enter_context(self._asked(hedge_server, reading)).channel
             except DfsError as error:
                 reading.cancellation.check()
-                log.debug("second_request_failed", server=rival.address, reason=error.message)
+                log.debug("second_request_failed", server=hedge_server.address, reason=error.message)
                 reading.receive(channel)
                 return
             if first_readable((channel, other), Deadline.after(reading.stall_s)) is other:
                 channel.close()
                 self.count(hedges_won=1)
                 log.info(
-                    "slow_replica_overtaken", handle=reading.extent.handle, rival=rival.address, slow=channel.address
+                    "slow_replica_overtaken",
+                    handle=reading.extent.handle,
+                    hedge_server=hedge_server.address,
+                    slow=channel.address,
                 )
                 if reading.server is not None:
                     self._health.slowed(reading.server, time.monotonic())
-                reading.server = rival
+                reading.server = hedge_server
                 reading.receive(other)
             else:
                 other.close()
@@ -391,7 +394,7 @@ class ReplicaReader:
             counts.hedged += hedged
             counts.hedges_won += hedges_won
 
-    def _note_failure(self, reading: ChunkRead, error: DfsError) -> DfsError:
+    def _record_failure(self, reading: ChunkRead, error: DfsError) -> DfsError:
         """Record a replica's failure and return the error; a stall timeout becomes `ConnectionFailed`."""
         server, handle = reading.server, reading.extent.handle
         assert server is not None
@@ -432,7 +435,7 @@ def _unreadable(reading: ChunkRead, path: str) -> DfsError:
     return cls(text, handle=id_text(plan.extent.handle))
 
 
-class _Times:
+class _Latencies:
     """Recent latencies of one size class, and the hedge delay derived from them."""
 
     def __init__(self) -> None:
@@ -446,7 +449,7 @@ class Hedging:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._classes = tuple(_Times() for _ in range(len(SIZE_CLASSES) + 1))
+        self._classes = tuple(_Latencies() for _ in range(len(SIZE_CLASSES) + 1))
         self._budget = BURST_MAX
 
     def patience_s(self, size: int) -> float:
@@ -460,7 +463,7 @@ class Hedging:
             self._budget = min(BURST_MAX, self._budget + SHARE_MAX)
             times.recent.append(taken_s)
             times.unseen += 1
-            if len(times.recent) >= SAMPLES_MIN and times.unseen >= REVIEW_EVERY:
+            if len(times.recent) >= SAMPLES_MIN and times.unseen >= RECOMPUTE_EVERY:
                 times.unseen = 0
                 quantile = sorted(times.recent)[int(QUANTILE * (len(times.recent) - 1))]
                 times.patience_s = min(PATIENCE_FIRST_S, max(PATIENCE_MIN_S, PATIENCE_FACTOR * quantile))
@@ -473,5 +476,5 @@ class Hedging:
             self._budget -= 1.0
             return True
 
-    def _times(self, size: int) -> _Times:
+    def _times(self, size: int) -> _Latencies:
         return self._classes[bisect_left(SIZE_CLASSES, size)]

@@ -388,24 +388,24 @@ class Download:
             return buffer[skip : skip + length]
 
         memory = BufferPool(MEMORY_PIECE_SIZE, MEMORY_BUFFERS)
-        while rest := (yield from self._from_memory(tasks, memory)):
+        while rest := (yield from self._from_page_cache(tasks, memory)):
             ahead = itertools.chain((rest,), itertools.islice(tasks, STREAM_RUN - 1))
             yield from in_order(part, ahead, cancellation, workers=self._parallel, window=STREAM_WINDOW)
 
-    def _from_memory(self, tasks: Iterator[Task], memory: BufferPool) -> Generator[memoryview, None, Task | None]:
+    def _from_page_cache(self, tasks: Iterator[Task], memory: BufferPool) -> Generator[memoryview, None, Task | None]:
         """Yield inline and locally cached data; return the first read that needs the network, or None at the end."""
         for task in tasks:
             if not isinstance(task, range) and task.extent.content:
                 wanted = inline_content(task.extent)[task.chunk_offset : task.chunk_offset + task.length]
                 yield memoryview(bytearray(wanted))
                 continue
-            replica = None if isinstance(task, range) else self._reader.at_hand(task.extent, task.replicas)
+            replica = None if isinstance(task, range) else self._reader.local_replica(task.extent, task.replicas)
             if isinstance(task, range) or replica is None:
                 return task
             left = yield from pieces_in_memory(task, replica, memory)
             if left is not None:
                 if replica.is_damaged:
-                    self._reader.refute(task.extent, replica)
+                    self._reader.report_corrupt(task.extent, replica)
                 return left
             self._reader.count(local=1)
         return None

@@ -71,7 +71,7 @@ class SharedFd:
             return True
 
 
-def let_go(files: list[SharedFd]) -> None:
+def drop_files(files: list[SharedFd]) -> None:
     """Drop the references in `files`, closing deleted files on a background thread.
 
     The last close of a deleted file frees its blocks synchronously. On a file system mounted with `discard`, that can
@@ -183,8 +183,8 @@ class LocalReplicas:
                 found.used_s = now_s
                 self._held.move_to_end(key)
                 return found
-        is_shut = self._closed_until_s.get(server.server_id, 0.0) > now_s
-        if is_shut or not self._is_used or not is_own_address(server.address):
+        is_suspended = self._closed_until_s.get(server.server_id, 0.0) > now_s
+        if is_suspended or not self._is_used or not is_own_address(server.address):
             return None
         found = self._open(server, extent, now_s)
         if found is None:
@@ -192,17 +192,17 @@ class LocalReplicas:
         with self._lock:
             if not self._is_closed:
                 self._held[key] = found
-            old = self._have_watched()
+            old = self._start_watcher()
             while len(self._held) > HELD_MAX:
                 old.append(self._held.popitem(last=False)[1].file)
-        let_go(old)
+        drop_files(old)
         return found
 
     def holders(self) -> set[ServerId]:
         """Return the servers that have replicas in the cache."""
         return {server for server, _ in self._held.copy()}
 
-    def _have_watched(self) -> list[SharedFd]:
+    def _start_watcher(self) -> list[SharedFd]:
         """Start the cleanup thread if needed; if that fails, evict and return all files. The caller holds the lock."""
         if self._watcher is None and not self._is_closed:
             watcher = threading.Thread(target=self._watch, name="dfs-let-go", daemon=True)
@@ -210,7 +210,7 @@ class LocalReplicas:
                 watcher.start()
             except RuntimeError as error:
                 log.debug("local_replicas_not_held", reason=str(error))
-                return self._take_out(math.inf, set())
+                return self._evict(math.inf, set())
             self._watcher = watcher
         return []
 
@@ -222,12 +222,12 @@ class LocalReplicas:
                 with self._lock:
                     holders = self.holders()
                     unseen = holders - self._open_channels()
-                    old = self._take_out(time.monotonic() - IDLE_S, unseen & doubtful)
+                    old = self._evict(time.monotonic() - IDLE_S, unseen & doubtful)
                     doubtful = unseen  # a reader may have borrowed the channel, so require two misses in a row
                     if not holders:
                         self._watcher = None
                         return
-                let_go(old)
+                drop_files(old)
             except Exception:  # keep running after an unexpected error
                 log.exception("let_go_failed")
 
@@ -238,7 +238,7 @@ class LocalReplicas:
             self._channels.pop(server).close()
         return set(self._channels)
 
-    def _take_out(self, oldest_s: float, ended: set[ServerId]) -> list[SharedFd]:
+    def _evict(self, oldest_s: float, ended: set[ServerId]) -> list[SharedFd]:
         """Evict and return the files that are idle, deleted or from `ended` servers. The caller holds the lock."""
         keys = [
             key
@@ -259,7 +259,7 @@ class LocalReplicas:
             old, channels = [replica.file for replica in self._held.values()], [*self._channels.values()]
             self._held.clear()
             self._channels.clear()
-        let_go(old)
+        drop_files(old)
         for channel in channels:
             channel.close()
 
@@ -297,12 +297,12 @@ class LocalReplicas:
             log.debug("not_read_locally", server=server.address, reason=error.message)
             if channel is None or channel.is_broken:
                 self._closed_until_s[server.server_id] = time.monotonic() + SOCKET_RETRY_S
-            self._give_back(server.server_id, channel)
+            self._return_channel(server.server_id, channel)
             return None
-        self._give_back(server.server_id, channel)
+        self._return_channel(server.server_id, channel)
         return reply, fd
 
-    def _give_back(self, server_id: ServerId, channel: LocalChannel | None) -> None:
+    def _return_channel(self, server_id: ServerId, channel: LocalChannel | None) -> None:
         if channel is None:
             return
         with self._lock:

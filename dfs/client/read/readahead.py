@@ -67,7 +67,7 @@ class _Answer:
             raise corrupt(extent, address, self.position + bad * BLOCK_SIZE)
         return data
 
-    def leave(self) -> None:
+    def abandon(self) -> None:
         """Abandon the rest of the reply by closing its channel."""
         if self.asked is not None:
             self.asked.channel.close()
@@ -126,7 +126,7 @@ class ReadAhead:
         self._reader.ahead.discard(self)
         for answer in (self._answer, self._next):
             if answer is not None:
-                answer.leave()
+                answer.abandon()
         self._answer = self._next = None
         if (close := getattr(self._tail, "close", None)) is not None:
             close()
@@ -137,7 +137,7 @@ class ReadAhead:
             self._tail = self._tail or self._stream(self.position, self._end)
             self._rest = next(self._tail)
             return None
-        answer = self._present()
+        answer = self._current_reply()
         extent, at = answer.located.extent, answer.position
         wanted = extent.chunk_offset + self.position - answer.located.offset
         stop = min(answer.end, extent.chunk_offset + extent.length)
@@ -151,7 +151,7 @@ class ReadAhead:
 
     # --- replies ----------------------------------------------------------------------------------------------
 
-    def _present(self) -> _Answer:
+    def _current_reply(self) -> _Answer:
         """Return the reply that holds the next bytes, and send the following request when it is due."""
         answer = self._answer
         if answer is None or answer.position == answer.end:
@@ -169,8 +169,8 @@ class ReadAhead:
         located = self._table.find(position)
         assert located is not None, "extents end before the sealed size"
         extent = located.extent
-        place = extent.chunk_offset + position - located.offset
-        start = place - place % BLOCK_SIZE
+        chunk_position = extent.chunk_offset + position - located.offset
+        start = chunk_position - chunk_position % BLOCK_SIZE
         wanted = min(extent.length, self._sealed_end - located.offset)
         stop = min(extent.chunk_offset + wanted, start + self._answer_size)
         share = ANSWERS_SIZE_MAX // max(1, len(self._reader.ahead))  # limits the load and memory use on the servers
@@ -183,8 +183,8 @@ class ReadAhead:
         """Return the next verified blocks of a reply."""
         asked, length = answer.asked, answer.end - answer.start
         if asked is not None and not answer.checksums:
-            patience = Deadline(asked.at_s + self._reader.patience_s(length))
-            if not asked.channel.wait_readable(patience):
+            hedge_deadline = Deadline(asked.at_s + self._reader.patience_s(length))
+            if not asked.channel.wait_readable(hedge_deadline):
                 answer.asked = None
                 answer.content = self._read(answer, length, asked)
         if answer.content:
@@ -199,10 +199,10 @@ class ReadAhead:
                 if isinstance(error, DeadlineExceeded):  # the network may be slow, so use smaller requests
                     self._answer_size = self._answer_size_max = ANSWER_SIZE_MIN
                     self._reader.stalled(answer.asked.server)
-                answer.leave()
+                answer.abandon()
                 data = self._read(answer, size)
             except BaseException:
-                answer.leave()
+                answer.abandon()
                 raise
         answer.position += size
         if answer.asked is not None and answer.position == answer.end:
@@ -216,7 +216,7 @@ class ReadAhead:
 
         def read(view: memoryview) -> None:
             reading = BlockReading(located.plan(at, size), Cancellation(), IntoMemory(at, view), asked)
-            self._reader.read(reading, relocate=located.noting(self._relocate), path=self._path)
+            self._reader.read(reading, relocate=located.caching(self._relocate), path=self._path)
 
         return filled(size, read)
 

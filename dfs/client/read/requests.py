@@ -109,7 +109,7 @@ def check_range(extent: LocatedExtent, address: str, offset: int, data: memoryvi
     if len(data) == extent.chunk_length and crc32c(data) == extent.chunk_crc:
         return  # block checksums would only be needed to locate an error
     if len(reply.edges) != EDGES_SIZE:
-        raise _unasked(address, len(data), len(data))
+        raise _wrong_size(address, len(data), len(data))
     bad = first_bad_cut(data, offset, extent.chunk_length, reply.checksums, reply.edges)
     if bad is not None:
         raise corrupt(extent, address, offset - offset % BLOCK_SIZE + bad * BLOCK_SIZE)
@@ -124,12 +124,12 @@ def check_blocks(
     check_chunk(extent, address, reply.chunk_length, reply.chunk_crc)
     size = span[1] - span[0]
     if payload_size != size or len(reply.checksums) != block_count(size) * CRC_SIZE:
-        raise _unasked(address, size, payload_size)
+        raise _wrong_size(address, size, payload_size)
     if size == extent.chunk_length:
         check_sums(extent, address, reply.checksums)
 
 
-def _unasked(address: str, size: int, payload_size: int) -> ProtocolError:
+def _wrong_size(address: str, size: int, payload_size: int) -> ProtocolError:
     return ProtocolError(f"{address} answered a read of {size} bytes with {payload_size} bytes")
 
 
@@ -251,77 +251,77 @@ class RangeReading(_ChunkRead):
     """A read of unaligned ranges of one chunk, each of at most `RANGES_SIZE_MAX` bytes."""
 
     def __init__(
-        self, plan: ReadPlan, cancellation: Cancellation, cuts: Sequence[Slice], asked: Asked | None = None
+        self, plan: ReadPlan, cancellation: Cancellation, slices: Sequence[Slice], asked: Asked | None = None
     ) -> None:
         """Create the read. `asked` is an outstanding request, allowed only for a single range."""
         super().__init__(plan, cancellation, asked)
-        self._cuts = cuts
+        self._slices = slices
         self._done = 0
 
     @property
     def left(self) -> int:
-        return sum(len(cut.view) for cut in self._cuts[self._done :])
+        return sum(len(part.view) for part in self._slices[self._done :])
 
     def _next(self) -> Sequence[Slice]:
         """Return as many of the remaining ranges as fit in one request."""
         stop, size = self._done, 0
-        while stop < len(self._cuts) and stop - self._done < m.RANGES_MAX:
-            size += len(self._cuts[stop].view)
+        while stop < len(self._slices) and stop - self._done < m.RANGES_MAX:
+            size += len(self._slices[stop].view)
             if size > m.RANGES_SIZE_MAX:
                 break
             stop += 1
-        return self._cuts[self._done : stop]
+        return self._slices[self._done : stop]
 
     def request(self) -> m.ReadRanges:
-        cuts = self._next()
-        offsets, lengths = tuple(cut.offset for cut in cuts), tuple(len(cut.view) for cut in cuts)
+        slices = self._next()
+        offsets, lengths = tuple(part.offset for part in slices), tuple(len(part.view) for part in slices)
         return m.ReadRanges(self.extent.handle, self.extent.token, offsets, lengths)
 
     def receive(self, channel: Channel) -> None:
         deadline = Deadline.after(self.stall_s)
         received = channel.receive(deadline)
         reply = expect(received.message, m.ReadRangesReply)
-        cuts, length = self._next(), self.extent.chunk_length
-        size = sum(len(cut.view) for cut in cuts)
+        slices, length = self._next(), self.extent.chunk_length
+        size = sum(len(part.view) for part in slices)
         check_chunk(self.extent, channel.address, reply.chunk_length, reply.chunk_crc)
-        if received.payload_size != size or len(reply.edges) != len(cuts) * EDGES_SIZE:
-            raise _unasked(channel.address, size, received.payload_size)
-        data = cuts[0].view if len(cuts) == 1 else memoryview(bytearray(size))
+        if received.payload_size != size or len(reply.edges) != len(slices) * EDGES_SIZE:
+            raise _wrong_size(channel.address, size, received.payload_size)
+        data = slices[0].view if len(slices) == 1 else memoryview(bytearray(size))
         channel.receive_into(data, deadline)
         position = listed = 0
-        for number, cut in enumerate(cuts):
-            if len(cuts) > 1:
-                cut.view[:] = data[position : position + len(cut.view)]
-                position += len(cut.view)
-            start, end = covering(cut.offset, len(cut.view), length)
+        for number, part in enumerate(slices):
+            if len(slices) > 1:
+                part.view[:] = data[position : position + len(part.view)]
+                position += len(part.view)
+            start, end = covering(part.offset, len(part.view), length)
             stop = listed + block_count(end - start) * CRC_SIZE
             edges = reply.edges[number * EDGES_SIZE : (number + 1) * EDGES_SIZE]
-            of_cut = m.ReadRangesReply(reply.chunk_length, reply.chunk_crc, reply.checksums[listed:stop], edges)
-            check_range(self.extent, channel.address, cut.offset, cut.view, of_cut)
+            part_reply = m.ReadRangesReply(reply.chunk_length, reply.chunk_crc, reply.checksums[listed:stop], edges)
+            check_range(self.extent, channel.address, part.offset, part.view, part_reply)
             listed = stop
             self._done += 1
 
     def read_inline(self) -> None:
         content = inline_content(self.extent)
-        for cut in self._cuts[self._done :]:
-            cut.view[:] = content[cut.offset : cut.offset + len(cut.view)]
+        for part in self._slices[self._done :]:
+            part.view[:] = content[part.offset : part.offset + len(part.view)]
             self._done += 1
 
     def read_local(self, replica: LocalReplica) -> None:
-        for cut in self._cuts[self._done :]:
+        for part in self._slices[self._done :]:
             self.cancellation.check()
-            start, end = covering(cut.offset, len(cut.view), self.extent.chunk_length)
-            is_whole = end - start == len(cut.view)
-            blocks = cut.view if is_whole else memoryview(bytearray(end - start))
+            start, end = covering(part.offset, len(part.view), self.extent.chunk_length)
+            is_whole = end - start == len(part.view)
+            blocks = part.view if is_whole else memoryview(bytearray(end - start))
             if not replica.read(start, blocks):
                 return
             if not is_whole:
-                cut.view[:] = blocks[cut.offset - start : cut.offset - start + len(cut.view)]
+                part.view[:] = blocks[part.offset - start : part.offset - start + len(part.view)]
             self._done += 1
 
     def read_zeros(self) -> None:
-        for cut in self._cuts[self._done :]:
-            cut.view[:] = bytes(len(cut.view))
+        for part in self._slices[self._done :]:
+            part.view[:] = bytes(len(part.view))
             self._done += 1
 
 

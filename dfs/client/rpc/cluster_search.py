@@ -58,9 +58,9 @@ def way_to_own_cluster(named: str | None, environ: Mapping[str, str], settings: 
 
 def no_cluster() -> ConfigError:
     """Return the error for a missing cluster configuration, with instructions."""
-    folder = configuration.SYSTEM_CONFIG.parent
-    is_closed = folder.is_dir() and not os.access(folder, os.X_OK)
-    more = f"; this machine has one in {folder}, which only its owner and group may read" if is_closed else ""
+    directory = configuration.SYSTEM_CONFIG.parent
+    is_closed = directory.is_dir() and not os.access(directory, os.X_OK)
+    more = f"; this machine has one in {directory}, which only its owner and group may read" if is_closed else ""
     return ConfigError(f"{NO_CLUSTER}{more}")
 
 

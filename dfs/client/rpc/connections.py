@@ -97,7 +97,7 @@ class ChannelPool:
         now_s = self._clock.monotonic()
         with self._lock:
             # Evict expired channels first, so that servers no longer in use do not fill the pool.
-            closing = self._without_old(now_s) if self._idle_count >= IDLE_MAX else []
+            closing = self._evict_expired(now_s) if self._idle_count >= IDLE_MAX else []
             channels = self._idle.setdefault((address, bulk), [])
             is_full = self._idle_count >= IDLE_MAX or len(channels) >= IDLE_PER_ADDRESS_MAX
             if is_full or self._is_closed or channel.is_broken:
@@ -108,14 +108,14 @@ class ChannelPool:
         for old in closing:
             old.close()
 
-    def _without_old(self, now_s: float) -> list[Channel]:
+    def _evict_expired(self, now_s: float) -> list[Channel]:
         """Remove and return the expired channels. The caller holds the lock."""
         oldest = now_s - IDLE_AGE_MAX_S
         taken = [channel for channels in self._idle.values() for since, channel in channels if since < oldest]
         self._idle = {
-            key: young
+            key: fresh
             for key, channels in self._idle.items()
-            if (young := [(since, channel) for since, channel in channels if since >= oldest])
+            if (fresh := [(since, channel) for since, channel in channels if since >= oldest])
         }
         self._idle_count -= len(taken)
         return taken

@@ -39,11 +39,11 @@ from dfs.net.blocking import Channel, expect
 from dfs.net.parts import CallId
 
 ATTEMPT_TIMEOUT_S = 2.0  # for the first attempt; doubles each time the same master times out
-OPINION_SHARE = 4  # poll the other masters each time 1/4 of the attempt timeout passes without a reply
+LEADER_POLL_DIVISOR = 4  # poll the other masters each time 1/4 of the attempt timeout passes without a reply
 OPINION_TIMEOUT_S = 0.25  # for each of those polls
 CONNECT_TIMEOUT_S = 1.0  # for the first connection and handshake; doubles in the same way
 RESEND_WITHIN_S = 600.0  # a mutation is not resent after this time, which is far below any session_expiry
-SILENT_S = 2.0  # an unresponsive master is skipped for this long, unless all are unresponsive
+UNRESPONSIVE_S = 2.0  # an unresponsive master is skipped for this long, unless all are unresponsive
 UNREACHABLE_GRACE_S = 5.0  # keep retrying for this long when all masters refuse connections, as during a restart
 BRIEF_MAX = 80  # characters per master in an error message
 NO_LEADER = "has no leader"  # summary of a NotLeader or NoQuorum reply
@@ -54,41 +54,41 @@ T = TypeVar("T", bound=m.Message)
 Send = Callable[[m.Message, Deadline], tuple[m.Message, bool]]  # as `Masters.call_reporting_resends`
 
 
-class _Asked(NamedTuple):
-    """A request in flight to the leader. It times out at `attempt`; other masters are polled from `patience`."""
+class _InFlight(NamedTuple):
+    """A request in flight to the leader. It times out at `attempt`; other masters are polled from `poll_at`."""
 
     address: str
     channel: Channel
     request_id: int
     attempt: Deadline
-    patience: Deadline
+    poll_at: Deadline
 
 
 class _CallAttempts:
     """The history of one call's attempts, which determines the error to raise if the call fails."""
 
-    def __init__(self, asked: _Asked | None = None) -> None:
+    def __init__(self, asked: _InFlight | None = None) -> None:
         self.asked = asked  # the fast-path request, until the slow path takes it over
         self.started_s = time.monotonic()
         self.started_boot_s = boot_s()  # includes time spent in system suspend
         self.is_uncertain = False  # an attempt was sent without a definite reply and may have been applied
-        self.pressing: DfsError | None = None  # the leader's retryable error, if that was the latest result
-        self.repetitions = 0
+        self.retryable_error: DfsError | None = None  # the leader's retryable error, if that was the latest result
+        self.retries = 0
         self.answered: set[str] = set()
-        self.silences: dict[str, int] = {}
-        self.last_words: dict[str, str] = {}  # by address: a summary of the latest reply or failure
+        self.timeouts: dict[str, int] = {}
+        self.last_results: dict[str, str] = {}  # by address: a summary of the latest reply or failure
         self.refusals: dict[str, DfsError] = {}  # by address: a permanent connection error
 
     @property
-    def words(self) -> str:
+    def results(self) -> str:
         """The latest result from each master, formatted for an error message."""
-        return "; ".join(f"{address}: {text}" for address, text in self.last_words.items())
+        return "; ".join(f"{address}: {text}" for address, text in self.last_results.items())
 
     @property
     def leaderless(self) -> bool:
         """Whether at least one master replied, and all that replied last reported that there is no leader."""
-        words = [self.last_words.get(address) for address in self.answered]
-        return bool(words) and all(word == NO_LEADER for word in words)
+        results = [self.last_results.get(address) for address in self.answered]
+        return bool(results) and all(result == NO_LEADER for result in results)
 
 
 class Masters:
@@ -113,7 +113,7 @@ class Masters:
         self._known = tuple(dict.fromkeys(addresses))  # replaced, never mutated
         self._leader: str | None = None
         self._turn = 0  # round-robin counter of `call_any`
-        self._silent_until_s: dict[str, float] = {}
+        self._unresponsive_until_s: dict[str, float] = {}
         self._asking = threading.Lock()  # held by the thread that polls for a new leader
 
     @property
@@ -148,11 +148,11 @@ class Masters:
         self._owner.check()
         with self._lock:
             self._turn += 1
-            cut = self._turn % len(self._known)
-            order = self._known[cut:] + self._known[:cut]
-        silent = self._silent()
+            shift = self._turn % len(self._known)
+            order = self._known[shift:] + self._known[:shift]
+        unresponsive = self._unresponsive()
         for address in order:
-            if address in silent:
+            if address in unresponsive:
                 continue
             if deadline.has_passed:
                 break
@@ -160,7 +160,7 @@ class Masters:
                 return self.ask(address, message, reply, deadline.no_later_than(self._attempt_timeout_s))
             except (DeadlineExceeded, ConnectionFailed):
                 with self._lock:
-                    self._silent_until_s[address] = time.monotonic() + SILENT_S
+                    self._unresponsive_until_s[address] = time.monotonic() + UNRESPONSIVE_S
                 if deadline.has_passed:
                     raise
             except DfsError as error:
@@ -176,27 +176,34 @@ class Masters:
         asked = self._ask_leader(message, deadline)
         if isinstance(asked, m.Message):
             return asked, False
-        story = _CallAttempts(asked)
+        history = _CallAttempts(asked)
         while True:
-            final = self._ask_round(message, deadline, story, is_patient=is_patient)
+            final = self._ask_round(message, deadline, history, is_patient=is_patient)
             if final is not None:
-                return final, story.is_uncertain
-            story.repetitions += 1
-            self._check_worth_repeating(message, deadline, story)
-            time.sleep(min(backoff_s(story.repetitions, draw()), deadline.remaining_s()))
+                return final, history.is_uncertain
+            history.retries += 1
+            self._check_retry(message, deadline, history)
+            time.sleep(min(backoff_s(history.retries, draw()), deadline.remaining_s()))
 
-    def _ask_leader(self, message: m.Message, deadline: Deadline) -> m.Message | _Asked | None:
+    def _ask_leader(self, message: m.Message, deadline: Deadline) -> m.Message | _InFlight | None:
         """Try the fast path: send the request to the known leader over an idle connection and return the reply.
 
         Otherwise return the in-flight request for the retry loop to take over, or None if nothing was sent.
         """
         address = self._leader
-        if address is None or address in self._silent_until_s or (channel := self._pool.take_idle(address)) is None:
+        if (
+            address is None
+            or address in self._unresponsive_until_s
+            or (channel := self._pool.take_idle(address)) is None
+        ):
             return None
-        attempt, patience_s = deadline.no_later_than(self._attempt_timeout_s), self._attempt_timeout_s / OPINION_SHARE
-        patience, request_id = attempt.no_later_than(patience_s), next_request_id()
+        attempt, poll_interval_s = (
+            deadline.no_later_than(self._attempt_timeout_s),
+            self._attempt_timeout_s / LEADER_POLL_DIVISOR,
+        )
+        poll_at, request_id = attempt.no_later_than(poll_interval_s), next_request_id()
         try:
-            answer = channel.ask(message, m.Message, attempt, wait_s=patience_s, request_id=request_id)
+            answer = channel.ask(message, m.Message, attempt, wait_s=poll_interval_s, request_id=request_id)
         except DfsError:  # the request was not sent completely, so it had no effect
             channel.close()
             return None
@@ -204,66 +211,68 @@ class Masters:
             channel.close()
             raise
         if answer is None:
-            return _Asked(address, channel, request_id, attempt, patience)
+            return _InFlight(address, channel, request_id, attempt, poll_at)
         self._pool.give(address, channel)
         return answer
 
     # --- one round --------------------------------------------------------------------------------------
 
     def _ask_round(
-        self, message: m.Message, deadline: Deadline, story: _CallAttempts, *, is_patient: bool
+        self, message: m.Message, deadline: Deadline, history: _CallAttempts, *, is_patient: bool
     ) -> m.Message | None:
         """Try each master at most once; return the final reply, or None if another round is needed."""
-        if story.asked is not None:
-            order = MasterRound(self._known, story.asked.address, ())
+        if history.asked is not None:
+            order = MasterRound(self._known, history.asked.address, ())
         else:
-            order = MasterRound(self._known, self._leader, self._silent() if self._silent_until_s else ())
-        while (address := order.next()) is not None and (story.asked is not None or not deadline.has_passed):
-            is_old = boot_s() - story.started_boot_s > RESEND_WITHIN_S  # a resend this late could be applied twice
-            if is_old and story.is_uncertain and isinstance(message, m.Mutation):
-                raise self._unknown_outcome(message, story)
-            answer = self._attempt(address, message, deadline, story)
+            order = MasterRound(self._known, self._leader, self._unresponsive() if self._unresponsive_until_s else ())
+        while (address := order.next()) is not None and (history.asked is not None or not deadline.has_passed):
+            is_old = boot_s() - history.started_boot_s > RESEND_WITHIN_S  # a resend this late could be applied twice
+            if is_old and history.is_uncertain and isinstance(message, m.Mutation):
+                raise self._unknown_outcome(message, history)
+            answer = self._attempt(address, message, deadline, history)
             if not isinstance(answer, m.ErrorReply):
                 if answer is not None:
-                    self._note_leader(address)
+                    self._record_leader(address)
                     return answer
                 if (leader := self._leader) is not None:  # discovered by polling during this attempt
                     order.hint(leader)
                 continue
             error = answer.error()
-            story.answered.add(address)
-            story.last_words[address] = _brief(error)
+            history.answered.add(address)
+            history.last_results[address] = _brief(error)
             if isinstance(error, DeadlineExceeded):  # the master hit the attempt's deadline, not the call's
-                story.is_uncertain = True
-                self._note_silence(address, story)
+                history.is_uncertain = True
+                self._record_timeout(address, history)
                 continue
             if error.retry is Retry.NEVER or (error.retry is Retry.SAME and not is_patient):
                 return answer
             if error.retry in (Retry.SAME, Retry.UNKNOWN):  # the call ID makes a resend idempotent
-                self._note_leader(address)
-                story.pressing = error
-                story.is_uncertain |= error.retry is Retry.UNKNOWN
+                self._record_leader(address)
+                history.retryable_error = error
+                history.is_uncertain |= error.retry is Retry.UNKNOWN
                 return None
             self._follow(error, address, order)
         return None
 
-    def _silent(self) -> list[str]:
+    def _unresponsive(self) -> list[str]:
         """Return the masters that recently timed out."""
         with self._lock:
             now_s = time.monotonic()
-            return [address for address, until_s in self._silent_until_s.items() if until_s > now_s]
+            return [address for address, until_s in self._unresponsive_until_s.items() if until_s > now_s]
 
-    def _attempt(self, address: str, message: m.Message, deadline: Deadline, story: _CallAttempts) -> m.Message | None:
-        """Return one master's reply, or None after recording in `story` why there was none."""
-        silences, started_s = story.silences.get(address, 0), time.monotonic()
-        attempt = Deadline(min(deadline.at_s, started_s + attempt_timeout_s(self._attempt_timeout_s, silences)))
-        story.pressing = None
-        asked, story.asked = story.asked, None
+    def _attempt(
+        self, address: str, message: m.Message, deadline: Deadline, history: _CallAttempts
+    ) -> m.Message | None:
+        """Return one master's reply, or None after recording in `history` why there was none."""
+        timeouts, started_s = history.timeouts.get(address, 0), time.monotonic()
+        attempt = Deadline(min(deadline.at_s, started_s + attempt_timeout_s(self._attempt_timeout_s, timeouts)))
+        history.retryable_error = None
+        asked, history.asked = history.asked, None
         is_sent = asked is not None
         try:
             if asked is None:
-                greeting_s = attempt_timeout_s(CONNECT_TIMEOUT_S, silences)
-                channel = self._pool.take(address, attempt.no_later_than(greeting_s))
+                connect_s = attempt_timeout_s(CONNECT_TIMEOUT_S, timeouts)
+                channel = self._pool.take(address, attempt.no_later_than(connect_s))
                 is_sent = True
             else:
                 channel, attempt = asked.channel, asked.attempt
@@ -274,70 +283,70 @@ class Masters:
         except DeadlineExceeded as error:
             reason = error.message
             waited_s = time.monotonic() - started_s
-            story.last_words[address] = error.details.get("why") or f"no answer within {waited_s:.2g} s"
-            self._note_silence(address, story)
+            history.last_results[address] = error.details.get("why") or f"no answer within {waited_s:.2g} s"
+            self._record_timeout(address, history)
         except DfsError as error:
             reason = error.message
-            story.last_words[address] = _brief(error)
+            history.last_results[address] = _brief(error)
             if error.retry is Retry.NEVER:  # for example, a wrong secret or an incompatible version
-                story.refusals[address] = error
+                history.refusals[address] = error
             self._forget_leader(address)
-        story.is_uncertain |= is_sent
+        history.is_uncertain |= is_sent
         log.debug("master_attempt_failed", address=address, reason=reason)
         return None
 
     # --- waiting for an unresponsive master --------------------------------------------------------------
 
     def _exchange(
-        self, address: str, channel: Channel, message: m.Message, attempt: Deadline, asked: _Asked | None
+        self, address: str, channel: Channel, message: m.Message, attempt: Deadline, asked: _InFlight | None
     ) -> m.Message:
         """Send the request, unless it is already in flight (`asked`), and return the reply.
 
         Raise `DeadlineExceeded` if the attempt times out or another master becomes leader.
         """
         request_id = send_call(channel, message, attempt) if asked is None else asked.request_id
-        patience_s = self._attempt_timeout_s / OPINION_SHARE
-        patience = attempt.no_later_than(patience_s) if asked is None else asked.patience
-        while not channel.wait_readable(patience):
+        poll_interval_s = self._attempt_timeout_s / LEADER_POLL_DIVISOR
+        poll_at = attempt.no_later_than(poll_interval_s) if asked is None else asked.poll_at
+        while not channel.wait_readable(poll_at):
             attempt.check(f"waiting for master {address}")
-            if self._leads_another(address, attempt):
+            if self._has_other_leader(address, attempt):
                 raise DeadlineExceeded(f"master {address} did not reply, and another master is the leader")
-            patience = attempt.no_later_than(patience_s)
+            poll_at = attempt.no_later_than(poll_interval_s)
         return receive_answer(channel, message, request_id, attempt)
 
-    def _leads_another(self, silent: str, attempt: Deadline) -> bool:
+    def _has_other_leader(self, unresponsive: str, attempt: Deadline) -> bool:
         """Return whether another master is the leader, polling the others unless another thread is doing so."""
         if self._asking.acquire(blocking=False):
             try:
                 for address in self.addresses:
-                    if address == silent or attempt.has_passed or self._leader not in (None, silent):
+                    if address == unresponsive or attempt.has_passed or self._leader not in (None, unresponsive):
                         continue
                     asking = attempt.no_later_than(OPINION_TIMEOUT_S)
                     with contextlib.suppress(DfsError):
                         status = self.ask(address, m.GetMasterStatus(), m.GetMasterStatusReply, asking).master
                         if status.role == "leader":
-                            self._note_leader(address)
+                            self._record_leader(address)
             finally:
                 self._asking.release()
-        return self._leader not in (None, silent)
+        return self._leader not in (None, unresponsive)
 
     # --- leader tracking ---------------------------------------------------------------------------------
 
-    def _note_leader(self, address: str) -> None:
-        if self._leader != address or address in self._silent_until_s:
+    def _record_leader(self, address: str) -> None:
+        if self._leader != address or address in self._unresponsive_until_s:
             with self._lock:
                 self._leader = address
-                self._silent_until_s.pop(address, None)
+                self._unresponsive_until_s.pop(address, None)
 
     def _forget_leader(self, address: str) -> None:
         with self._lock:
             if self._leader == address:
                 self._leader = None
 
-    def _note_silence(self, address: str, story: _CallAttempts) -> None:
-        story.silences[address] = story.silences.get(address, 0) + 1
+    def _record_timeout(self, address: str, history: _CallAttempts) -> None:
+        history.timeouts[address] = history.timeouts.get(address, 0) + 1
         with self._lock:
-            self._silent_until_s[address] = time.monotonic() + SILENT_S
+            self._unresponsive_until_s[address] = time.monotonic() + UNRESPONSIVE_S
             if self._leader == address:
                 self._leader = None
 
@@ -356,50 +365,50 @@ class Masters:
 
     # --- failing a call -------------------------------------------------------------------------------------
 
-    def _check_worth_repeating(self, message: m.Message, deadline: Deadline, story: _CallAttempts) -> None:
+    def _check_retry(self, message: m.Message, deadline: Deadline, history: _CallAttempts) -> None:
         """Raise the most informative error if the deadline has passed or another round cannot succeed."""
-        waited_s = time.monotonic() - story.started_s
+        waited_s = time.monotonic() - history.started_s
         if not deadline.has_passed:
-            if story.answered or story.silences or story.is_uncertain:
+            if history.answered or history.timeouts or history.is_uncertain:
                 return  # a master is running, so it may recover or a leader may be elected
-            if not story.refusals and waited_s < self._unreachable_grace_s:
+            if not history.refusals and waited_s < self._unreachable_grace_s:
                 return
-        if story.is_uncertain and isinstance(message, m.Mutation):
-            raise self._unknown_outcome(message, story)
-        if story.pressing is not None:
-            raise story.pressing
-        if not story.answered:
-            if story.refusals:
-                raise next(iter(story.refusals.values()))
-            if not story.last_words:
+        if history.is_uncertain and isinstance(message, m.Mutation):
+            raise self._unknown_outcome(message, history)
+        if history.retryable_error is not None:
+            raise history.retryable_error
+        if not history.answered:
+            if history.refusals:
+                raise next(iter(history.refusals.values()))
+            if not history.last_results:
                 raise DeadlineExceeded(f"timed out before contacting a master of cluster {self._cluster!r}")
             raise ConnectionFailed(
-                f"cannot reach any master of cluster {self._cluster!r} ({story.words}); check that they are running "
+                f"cannot reach any master of cluster {self._cluster!r} ({history.results}); check that they are running "
                 f"({way_to_start(self._configured)}) and that the addresses are correct",
                 address=self._configured[0],
             )
         raise NoQuorum(
-            f"no quorum: cluster {self._cluster!r} has had no leader for {waited_s:.1f} s ({story.words}); "
-            f"{self._needed}"
+            f"no quorum: cluster {self._cluster!r} has had no leader for {waited_s:.1f} s ({history.results}); "
+            f"{self._quorum_advice}"
         )
 
-    def _unknown_outcome(self, message: m.Mutation, story: _CallAttempts) -> DfsError:
+    def _unknown_outcome(self, message: m.Mutation, history: _CallAttempts) -> DfsError:
         """Return the error for a mutation that was sent but whose outcome is unknown."""
-        name, waited_s = type(message).__name__, time.monotonic() - story.started_s
-        if story.leaderless and not story.pressing:
+        name, waited_s = type(message).__name__, time.monotonic() - history.started_s
+        if history.leaderless and not history.retryable_error:
             return NoQuorum(
-                f"no quorum for {waited_s:.1f} s ({story.words}); {name} may or may not have been applied: {self._needed}, "
-                "then check before retrying",
+                f"no quorum for {waited_s:.1f} s ({history.results}); {name} may or may not have been applied: "
+                f"{self._quorum_advice}, then check before retrying",
                 may_have_happened="yes",
             )
         return DeadlineExceeded(
             f"{name} has no known outcome after {waited_s:.1f} s: it may or may not have been applied; check before "
-            f"retrying ({story.words})",
+            f"retrying ({history.results})",
             may_have_happened="yes",
         )
 
     @property
-    def _needed(self) -> str:
+    def _quorum_advice(self) -> str:
         count = len(self._configured)
         return f"start masters until {count // 2 + 1} of {count} are running and can reach each other"
 

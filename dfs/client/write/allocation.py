@@ -35,7 +35,7 @@ TOKEN_SHARE: Final = 0.5  # discard an allocation after this fraction of its tok
 COMMIT_SHARE: Final = 0.25  # or after this fraction of the time allowed until the commit
 BATCH_MAX: Final = 16  # chunks an upload allocates at a time; few, so that their tokens are still fresh when used
 KEPT_SIZE: Final = 8 * 1024 * 1024  # bytes; a smaller upload ends before it could expire, so it needs no keepalives
-SHARE: Final = 0.2  # keepalive interval as a fraction of the expiry time, so that some may be lost
+KEEPALIVE_FRACTION: Final = 0.2  # keepalive interval as a fraction of the expiry time, so that some may be lost
 ABANDON_TIMEOUT_S: Final = 2.0  # short, because it delays Ctrl-C; on failure the upload simply expires
 assert max(BATCH_MAX, RESERVE_MAX) <= m.ALLOCATE_COUNT_MAX
 
@@ -43,7 +43,7 @@ log = get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Shelf:
+class _Reserve:
     ready: deque[WriteTarget] = field(default_factory=deque)
     batch: int = 1
     chunk_size: int = 0
@@ -58,33 +58,33 @@ class ChunkReserve:
         self.health = health
         self._owner = ForkGuard()
         self._lock = threading.Lock()
-        self._shelves: dict[int, _Shelf] = {}  # by replication
+        self._reserves: dict[int, _Reserve] = {}  # by replication
         self._inline_sizes: dict[int, int] = {}  # by replication: the latest `inline_size_max` from the masters
         self.keeper = Keeper(masters)
 
     def chunk_size(self, replication: int, deadline: Deadline) -> int:
         """Return the cluster's chunk size."""
-        shelf = self._shelf(replication)
-        with shelf.lock:
-            if not shelf.chunk_size:
-                self._refill(shelf, replication, deadline)
-            return shelf.chunk_size
+        reserve = self._reserve_for(replication)
+        with reserve.lock:
+            if not reserve.chunk_size:
+                self._refill(reserve, replication, deadline)
+            return reserve.chunk_size
 
     def take(self, replication: int, deadline: Deadline) -> WriteTarget:
         """Return an allocated chunk, avoiding recently failed servers if possible."""
-        shelf = self._shelf(replication)
-        with shelf.lock:
+        reserve = self._reserve_for(replication)
+        with reserve.lock:
             now_s = boot_s()
             bad = self.health.bad(time.monotonic())
-            had_any = bool(shelf.ready)
-            while shelf.ready:
-                target = shelf.ready.popleft()
+            had_any = bool(reserve.ready)
+            while reserve.ready:
+                target = reserve.ready.popleft()
                 if now_s < target.fresh_until_s and not target.is_on(bad):
                     return target
             if had_any:
-                shelf.batch = 1  # the reserve went unused, so restart with the smallest batch
-            self._refill(shelf, replication, deadline)
-            return shelf.ready.popleft()
+                reserve.batch = 1  # the reserve went unused, so restart with the smallest batch
+            self._refill(reserve, replication, deadline)
+            return reserve.ready.popleft()
 
     def inline_size_max(self, replication: int) -> int:
         """Return the maximum size of a chunk sent inline with its commit; 0 if the masters accept none."""
@@ -97,24 +97,24 @@ class ChunkReserve:
     def forget(self) -> None:
         """Discard the reserve after the masters rejected a commit, because its chunks may have expired too."""
         with self._lock:
-            shelves = [*self._shelves.values()]
-        for shelf in shelves:
-            with shelf.lock:
-                shelf.ready.clear()
-                shelf.batch = 1
+            reserves = [*self._reserves.values()]
+        for reserve in reserves:
+            with reserve.lock:
+                reserve.ready.clear()
+                reserve.batch = 1
 
-    def _shelf(self, replication: int) -> _Shelf:
+    def _reserve_for(self, replication: int) -> _Reserve:
         self._owner.check()
         with self._lock:
-            return self._shelves.setdefault(replication, _Shelf())
+            return self._reserves.setdefault(replication, _Reserve())
 
-    def _refill(self, shelf: _Shelf, replication: int, deadline: Deadline) -> None:
+    def _refill(self, reserve: _Reserve, replication: int, deadline: Deadline) -> None:
         """Allocate a batch and double the next batch size. Errors from the masters propagate."""
         bad = tuple(self.health.bad(time.monotonic()))
-        wanted = m.Allocate(shelf.batch, replication, is_kept=True)
-        shelf.chunk_size, targets = self.allocate(wanted, [bad], deadline)
-        shelf.batch = min(RESERVE_MAX, shelf.batch * 2)
-        shelf.ready.extend(targets)
+        wanted = m.Allocate(reserve.batch, replication, is_kept=True)
+        reserve.chunk_size, targets = self.allocate(wanted, [bad], deadline)
+        reserve.batch = min(RESERVE_MAX, reserve.batch * 2)
+        reserve.ready.extend(targets)
 
     def allocate(
         self, wanted: m.Allocate, exclusions: Iterable[Sequence[ServerId]], deadline: Deadline
@@ -154,14 +154,16 @@ class Keeper:
         self._masters = masters
         self._changed = threading.Condition()
         self._uploads: dict[ChunkHandle, Allocator] = {}  # by their first chunk
-        self._is_speaking = False
+        self._is_running = False
 
     def add(self, first: WriteTarget, upload: Allocator) -> None:
         with self._changed:
-            if not self._is_speaking:
-                every_s = SHARE * first.keep_within_s
-                begin(threading.Thread(target=self._speak, args=(every_s,), name="dfs-keep-writes", daemon=True))
-                self._is_speaking = True
+            if not self._is_running:
+                every_s = KEEPALIVE_FRACTION * first.keep_within_s
+                begin(
+                    threading.Thread(target=self._send_keepalives, args=(every_s,), name="dfs-keep-writes", daemon=True)
+                )
+                self._is_running = True
             self._uploads[first.handle] = upload
 
     def remove(self, first: ChunkHandle) -> None:
@@ -169,24 +171,24 @@ class Keeper:
             self._uploads.pop(first, None)
             self._changed.notify_all()
 
-    def _speak(self, every_s: float) -> None:
+    def _send_keepalives(self, every_s: float) -> None:
         """Send keepalives until no upload remains (thread entry point)."""
         try:
             while True:
                 with self._changed:
                     if self._changed.wait_for(lambda: not self._uploads, every_s):
-                        self._is_speaking = False
+                        self._is_running = False
                         return
                     uploads = [*self._uploads.items()]
                 deadline = Deadline.after(every_s)
                 for first, upload in uploads:
                     if first in self._uploads:
-                        self._speak_for(first, upload, deadline)
+                        self._send_keepalive(first, upload, deadline)
         except BaseException:
-            self._is_speaking = False  # the next upload starts another thread
+            self._is_running = False  # the next upload starts another thread
             raise
 
-    def _speak_for(self, first: ChunkHandle, upload: Allocator, deadline: Deadline) -> None:
+    def _send_keepalive(self, first: ChunkHandle, upload: Allocator, deadline: Deadline) -> None:
         try:
             self._masters.call(m.KeepWrites(first), m.Done, deadline)
         except Conflict as error:

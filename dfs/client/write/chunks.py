@@ -21,7 +21,7 @@ from typing import Protocol
 
 from dfs.checksum import BLOCK_SIZE, block_checksums, combine_blocks
 from dfs.client.parallel import Cancellation
-from dfs.client.plan import ServerHealth, blamed, patience_s
+from dfs.client.plan import ServerHealth, patience_s, servers_to_exclude
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, stalled
 from dfs.clock import Deadline
 from dfs.errors import ChainBroken, ConnectionFailed, DeadlineExceeded, DfsError, ProtocolError
@@ -97,7 +97,7 @@ class ChunkWriter:
             if source.length > FAN_OUT_SIZE_MAX:
                 chunk = self._write_along_chain(target, source, reached, cancellation)
             else:
-                chunk = self._write_everywhere(target, source, cancellation)
+                chunk = self._write_fan_out(target, source, cancellation)
         except ChunkNotWritten as failure:
             cancellation.check()
             now_s = time.monotonic()
@@ -135,7 +135,7 @@ class ChunkWriter:
                 _check_servers(servers, target)
         return NewChunk(target.handle, source.length, last.crc, servers)
 
-    def _write_everywhere(self, target: WriteTarget, source: ChunkSource, cancellation: Cancellation) -> NewChunk:
+    def _write_fan_out(self, target: WriteTarget, source: ChunkSource, cancellation: Cancellation) -> NewChunk:
         request, data = _in_one_message(target, (), source)
         connect = Deadline.after(self._patience_s(CONNECT_TIMEOUT_S))
         finish = Deadline.after(self._patience_s(FINISH_TIMEOUT_S))
@@ -209,7 +209,7 @@ def _server_errors(server: ServerInfo) -> Iterator[None]:
     try:
         yield
     except DfsError as error:
-        reason, failed = error, blamed(error, (server,))
+        reason, failed = error, servers_to_exclude(error, (server,))
         if not isinstance(error, m.ABOUT_THE_CHUNK):  # the error is specific to this server, so others may succeed
             text = f"chunk server {server.address} did not store the chunk: {error.message}"
             reason = ChainBroken(text, failed=server.address)
@@ -224,11 +224,11 @@ def _chain_errors(target: WriteTarget, stall_s: float, channel: Channel | None =
     except DfsError as error:
         reason = stalled(error, target.chain[0].address, stall_s)
         if channel is not None and isinstance(reason, ConnectionFailed):
-            reason = _last_words(channel) or reason
-        raise ChunkNotWritten(reason, blamed(reason, target.chain)) from None
+            reason = _pending_error(channel) or reason
+        raise ChunkNotWritten(reason, servers_to_exclude(reason, target.chain)) from None
 
 
-def _last_words(channel: Channel) -> DfsError | None:
+def _pending_error(channel: Channel) -> DfsError | None:
     """Return the error that the peer sent before closing the connection, if it arrived."""
     try:
         deadline = Deadline.after(0.2)

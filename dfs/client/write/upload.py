@@ -96,7 +96,7 @@ class Upload(Caller):
             meter.advance(len(content))
             return self.finish(commit, (_inline_chunk(content),))
         if isinstance(commit, m.AppendExtents):
-            replication = self._goal(commit)
+            replication = self._replication_for(commit)
 
         def check(size: int) -> None:
             self._check(commit, size, replication, is_looked_up=is_looked_up)
@@ -116,7 +116,7 @@ class Upload(Caller):
     def begin(self, commit: Commit, replication: int, size: int) -> Allocator:
         """Check that a commit of `size` bytes could succeed, and return an allocator, which the caller must end."""
         if isinstance(commit, m.AppendExtents):
-            replication = self._goal(commit)
+            replication = self._replication_for(commit)
         self._check(commit, size, replication, is_looked_up=False)
         return Allocator(self._reserve, replication, self._timeout_s)
 
@@ -194,11 +194,11 @@ class Upload(Caller):
             if INLINE not in error.details:
                 raise
         self._reserve.refuse_inline()
-        replication = self._goal(commit)
+        replication = self._replication_for(commit)
         stored = (self._store_refused(chunk, replication) if chunk.content else chunk for chunk in chunks)
         return self._commit(commit, tuple(stored), reply)
 
-    def _goal(self, commit: Commit | m.CommitMany | m.CommitTogether) -> int:
+    def _replication_for(self, commit: Commit | m.CommitMany | m.CommitTogether) -> int:
         """Return the replication for a commit's chunks.
 
         Data added to an existing file uses that file's replication, not the client's default, so that it is as durable
@@ -256,8 +256,8 @@ class Upload(Caller):
             reached(part.length)
             return _inline_chunk(content)
         failed: dict[ServerId, None] = {}
-        stories: list[str] = []
-        still_s = advanced_s = 0.0
+        failures: list[str] = []
+        stalled_s = advanced_s = 0.0
         began_s = time.monotonic()
 
         def advanced(position: int) -> None:
@@ -274,19 +274,19 @@ class Upload(Caller):
                 return self._writer.write(target, part, advanced, cancellation)
             except ChunkNotWritten as failure:
                 failed.update((server.server_id, None) for server in failure.failed)
-                stories.append(f"try {len(stories) + 1}: {failure.error.message}")
+                failures.append(f"try {len(failures) + 1}: {failure.error.message}")
                 if failure.error.retry is errors.Retry.NEVER:
                     raise failure.error from None
-            still_s += time.monotonic() - advanced_s
+            stalled_s += time.monotonic() - advanced_s
             is_refused = time.monotonic() - began_s >= min(RESTART_S, self._timeout_s)
-            is_refused &= len(stories) >= CHUNK_TRIES_MIN
-            if is_refused or still_s >= self._timeout_s + sync_s(part.length):
-                told = "; ".join(stories[:CHUNK_TRIES_MIN])
+            is_refused &= len(failures) >= CHUNK_TRIES_MIN
+            if is_refused or stalled_s >= self._timeout_s + sync_s(part.length):
+                summary = "; ".join(failures[:CHUNK_TRIES_MIN])
                 raise errors.ChainBroken(
                     f"bytes {part.offset} to {part.offset + part.length} of {path!r} could not be stored on any chain "
-                    f"of chunk servers ({told}); see `dfs status` for servers that are down or full"
+                    f"of chunk servers ({summary}); see `dfs status` for servers that are down or full"
                 )
-            time.sleep(backoff_s(len(stories), draw()))
+            time.sleep(backoff_s(len(failures), draw()))
 
     # --- checks before a large upload -----------------------------------------------------------------------
 
@@ -383,10 +383,10 @@ def _stream_parts(stream: BinaryIO, allocator: Allocator, path: str, check: Call
             if not chunk.fill(stream, BLOCK_SIZE):
                 return
             chunk_size = allocator.chunk_size()
-            little = min(chunk_size, CHECK_FIRST_SIZE)
-            chunk.fill(stream, little)
-            if chunk.length == little:
-                check(little)
+            probe_size = min(chunk_size, CHECK_FIRST_SIZE)
+            chunk.fill(stream, probe_size)
+            if chunk.length == probe_size:
+                check(probe_size)
         if not chunk.fill(stream, chunk_size):
             return
         check_count(index + 1, chunk_size, path)

@@ -103,7 +103,7 @@ def test_a_connection_is_not_shared_with_a_forked_child() -> None:
         pool.give(NOBODY, channel)
         told = in_child(lambda: pool.take(NOBODY, Deadline.after(5.0)))
         assert told.startswith("InvalidArgument")
-        assert "make a new one in each process" in told
+        assert "create a new one in each process" in told
         assert pool.take(NOBODY, Deadline.after(5.0)) is channel
 
 
@@ -113,14 +113,14 @@ def test_a_descendant_that_got_the_number_of_a_dead_process_is_not_taken_for_it(
     """It would go on with the calls of the dead one, and get the outcomes of those."""
     pool, number = ChannelPool(KEY), os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: number)
-    assert "make a new one in each process" in in_child(lambda: pool.take(NOBODY, Deadline.after(5.0)))
+    assert "create a new one in each process" in in_child(lambda: pool.take(NOBODY, Deadline.after(5.0)))
 
 
 @pytest.mark.parametrize("use", ["call", "read", "change", "reserve", "range"])
 def test_a_client_is_not_shared_with_a_forked_child_whatever_its_other_threads_are_doing(use: str) -> None:
     """A lock that one of them holds at the fork is held in the child for ever."""
     masters = Masters("test", (NOBODY,), ChannelPool(KEY), unreachable_grace_s=0.0)
-    masters._silent_until_s[NOBODY] = float("inf")
+    masters._unresponsive_until_s[NOBODY] = float("inf")
     calls, reserve = Calls(masters), ChunkReserve(masters, ServerHealth())
     reader = ReplicaReader(masters._pool, ServerHealth(), LocalReplicas(KEY, is_used=False), 0.0)
     located = Located(0, 0, LocatedExtent(new_chunk_handle(), 0, 5, 5, 0, b"", (0,)), (SERVER,))
@@ -132,8 +132,8 @@ def test_a_client_is_not_shared_with_a_forked_child_whatever_its_other_threads_a
         "reserve": lambda: reserve.take(3, deadline),
         "range": lambda: reader.read_range(located, 0, memoryview(bytearray(5)), relocate=never, path="/f"),
     }
-    shelf = reserve._shelf(3)
+    shelf = reserve._reserve_for(3)
     with masters._lock, calls._lock, reserve._lock, shelf.lock, reader._lock, reader._local._lock:
-        assert "make a new one in each process" in in_child(uses[use])
+        assert "create a new one in each process" in in_child(uses[use])
     with pytest.raises(ConnectionFailed):
         uses[use]()

@@ -280,7 +280,7 @@ def test_a_thread_that_outlives_its_transfer_touches_no_other_file(
         thread.join(20)
     assert bytes(buffer) == path.read_bytes()
     assert other.read_bytes() == b"others" * 100_000
-    with pytest.raises(LocalFileError, match="its transfer is over"):
+    with pytest.raises(LocalFileError, match="its transfer has ended"):
         work(buffer, 0)
 
 

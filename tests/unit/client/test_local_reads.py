@@ -14,7 +14,7 @@ from dfs.client.open_file import DfsFile, ExtentTable
 from dfs.client.plan import ServerHealth
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read.chunks import ReplicaReader
-from dfs.client.read.local_replicas import LocalReplica, LocalReplicas, SharedFd, let_go
+from dfs.client.read.local_replicas import LocalReplica, LocalReplicas, SharedFd, drop_files
 from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import Deadline
 from dfs.errors import ChunkCorrupt
@@ -119,7 +119,7 @@ def test_a_removed_file_is_let_go_of_without_a_thread(no_threads: None, tmp_path
     fd = os.open(path, os.O_RDONLY)
     files = [SharedFd(fd)]
     path.unlink()
-    let_go(files)
+    drop_files(files)
     assert is_closed(fd)
 
 
@@ -157,7 +157,7 @@ def test_an_open_file_is_not_shared_with_a_forked_child(local: LocalReplicas) ->
     assert file.read_at(5, 5) == DATA[5:10]
     with local._lock, table._lock, reader._lock:
         assert is_refused_in_a_child(
-            (lambda: file.read_at(5, 5), lambda: file.read(5), lambda: reader.at_hand(EXTENT, (SERVER,))),
+            (lambda: file.read_at(5, 5), lambda: file.read(5), lambda: reader.local_replica(EXTENT, (SERVER,))),
             (file.close,),
             wait_s=WAIT_S,
         )

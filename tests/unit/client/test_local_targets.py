@@ -178,7 +178,7 @@ def test_a_file_that_others_always_replace_is_given_up(tmp_path: Path, monkeypat
     path = tmp_path / "f"
     path.write_bytes(b"old")
     monkeypatch.setattr(local_files, "_REPLACE_TRIES_MAX", 0)
-    with pytest.raises(LocalFileError, match="replaced by others"):
+    with pytest.raises(LocalFileError, match="other processes keep replacing"):
         fetch(path, b"new")
 
 

@@ -52,4 +52,4 @@ def test_what_is_still_to_be_unlocked_is_so_before_its_owner_locks_more(monkeypa
     holder.owe(FileLock(2, 7, False, True, 0, 10))
     holder.take(FileLock(2, 7, False, True, 20, 30))
     assert told == [("UnlockFile", 0), ("LockFile", 20)]
-    assert not holder._owed
+    assert not holder._deferred_unlocks

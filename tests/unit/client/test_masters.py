@@ -137,7 +137,7 @@ def test_a_session_that_expires_at_once_again_is_an_error() -> None:
 
 def test_a_resent_call_of_an_expired_session_is_not_repeated_under_another_name() -> None:
     masters = ScriptedMasters(lambda _: (EXPIRED, True))
-    with pytest.raises(DeadlineExceeded, match="may have happened") as caught:
+    with pytest.raises(DeadlineExceeded, match="may or may not have been applied") as caught:
         make(calls_to(masters))
     assert caught.value.details["may_have_happened"] == "yes"
     assert len(masters.seen) == 1

@@ -151,7 +151,7 @@ from dfs.client import parallel
 
 faulthandler.dump_traceback_later(20, exit=True)
 sys.unraisablehook = lambda fault: print("ignored:", fault.exc_value)
-parallel.LEAVE_WAIT_S = 0.1
+parallel.ABANDON_WAIT_S = 0.1
 lock, is_locked, cancellation = threading.Lock(), threading.Event(), parallel.Cancellation()
 
 

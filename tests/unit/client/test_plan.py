@@ -16,9 +16,9 @@ from dfs.client.plan import (
     ServerHealth,
     attempt_timeout_s,
     backoff_s,
-    blamed,
     clip_range,
     plan_reads,
+    servers_to_exclude,
     split_source,
 )
 from dfs.errors import ChainBroken, DiskFull, TokenExpired
@@ -176,17 +176,17 @@ def test_silent_masters_are_left_out_unless_all_are_silent() -> None:
 
 def test_a_failed_write_blames_whom_the_error_names() -> None:
     chain = [server(1), server(2), server(3)]
-    assert blamed(ChainBroken("x", failed="host2:1,host3:1"), chain) == (chain[1], chain[2])
+    assert servers_to_exclude(ChainBroken("x", failed="host2:1,host3:1"), chain) == (chain[1], chain[2])
 
 
 def test_a_failed_write_that_names_nobody_blames_the_head() -> None:
     chain = [server(1), server(2)]
-    assert blamed(DiskFull("x"), chain) == (chain[0],)
-    assert blamed(ChainBroken("x", failed="elsewhere:1"), chain) == (chain[0],)
+    assert servers_to_exclude(DiskFull("x"), chain) == (chain[0],)
+    assert servers_to_exclude(ChainBroken("x", failed="elsewhere:1"), chain) == (chain[0],)
 
 
 def test_an_old_token_is_nobody_s_fault() -> None:
-    assert blamed(TokenExpired("x"), [server(1)]) == ()
+    assert servers_to_exclude(TokenExpired("x"), [server(1)]) == ()
 
 
 def test_good_replicas_come_first_then_failed_ones_then_dead_ones() -> None:

@@ -13,7 +13,7 @@ from dfs.checksum import BLOCK_SIZE
 from dfs.client.read.batch import ManyReader
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.repacking import WASTE_MIN, Usage, count_usage, plan_repack
-from dfs.client.unpacking import GAP_MAX, RUN_SIZE_MAX, SilentServers, UnpackItem, is_packable, plan_runs
+from dfs.client.unpacking import GAP_MAX, RUN_SIZE_MAX, UnpackItem, UnresponsiveServers, is_packable, plan_runs
 from dfs.errors import ConnectionFailed
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import LocateManyReply
@@ -90,19 +90,19 @@ def test_a_silent_server_of_a_later_chunk_keeps_no_file_of_others_from_being_rea
 def test_a_batch_leaves_silent_servers_alone_not_those_that_are_being_restarted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    now_s, silent, holders = 100.0, SilentServers(), frozenset({ServerId(b"s" * 16)})
+    now_s, silent, holders = 100.0, UnresponsiveServers(), frozenset({ServerId(b"s" * 16)})
     monkeypatch.setattr("dfs.client.unpacking.time.monotonic", lambda: now_s)
 
     def fail_after(wait_s: float) -> None:
         nonlocal now_s
-        with suppress(ConnectionFailed), silent.heeded("/file", holders):
+        with suppress(ConnectionFailed), silent.guard("/file", holders):
             now_s += wait_s
             raise ConnectionFailed("no answer")
 
     fail_after(0.0)
     silent.check("/another", holders)
     fail_after(5.0)
-    with pytest.raises(ConnectionFailed, match="was not tried"):
+    with pytest.raises(ConnectionFailed, match="was skipped"):
         silent.check("/another", holders)
 
 

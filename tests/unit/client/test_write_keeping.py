@@ -10,7 +10,7 @@ import pytest
 from dfs.client.plan import ServerHealth
 from dfs.client.rpc.masters import Masters
 from dfs.client.write import allocation
-from dfs.client.write.allocation import KEPT_SIZE, SHARE, Allocator, ChunkReserve
+from dfs.client.write.allocation import KEEPALIVE_FRACTION, KEPT_SIZE, Allocator, ChunkReserve
 from dfs.clock import Deadline
 from dfs.errors import Conflict, NoQuorum
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
@@ -115,5 +115,5 @@ def test_short_puts_that_wait_for_others_are_kept_by_one_thread_and_given_up_in_
 
 
 def test_some_words_may_be_lost() -> None:
-    assert 3 * SHARE < 1
+    assert 3 * KEEPALIVE_FRACTION < 1
     assert allocation.KEPT_SIZE <= 1 << 26

@@ -1,4 +1,4 @@
-"""docs/reference/library.md tells what the docstrings tell. `make docs` writes it anew."""
+"""docs/reference/library.md matches the docstrings. `make docs` regenerates it."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ BEGIN, END = "<!-- reference: generated -->\n", "<!-- end of reference -->"
 CLASSES: dict[str, tuple[type, ...]] = {
     "Connect": (ClusterAccess, ReadRules),
     "Files and directories": (DfsClient, LockCalls, AttributeCalls, NewAttributes),
-    "What the client hands out": (DfsFile, DfsWriter, Transaction, Appender, Snapshots, Quotas),
-    "What calls take and return": (
+    "Objects returned by the client": (DfsFile, DfsWriter, Transaction, Appender, Snapshots, Quotas),
+    "Argument and result types": (
         *(FileStatus, FileChecksum, TrashEntry, SnapshotStatus, Change, QuotaStatus, ReadCounts, RepackReport),
         *(PackItem, PackEvents, UnpackItem, UnpackEvents),
     ),
@@ -57,7 +57,7 @@ def signature(name: str, call: object) -> str:
 
 
 def members(cls: type) -> list[str]:
-    """Return what each public method and property is for, in the order of the source."""
+    """Return the entries for the public methods and properties, in source order."""
     lines = []
     for name, member in vars(cls).items():
         call = getattr(member, "__func__", member)  # of a class method
@@ -71,7 +71,7 @@ def members(cls: type) -> list[str]:
 
 
 def fields(cls: type) -> str:
-    """Return the fields of a record as its source has them; "" for any other class."""
+    """Return the fields of a data class as source code, or "" for any other class."""
     source = textwrap.dedent(inspect.getsource(cls))
     (node,) = ast.parse(source).body
     assert isinstance(node, ast.ClassDef)
@@ -89,7 +89,7 @@ def described(cls: type) -> str:
 
 
 def errors() -> str:
-    lines = ["| error | code | also a | meaning |", "| --- | --- | --- | --- |"]
+    lines = ["| error | code | built-in base class | meaning |", "| --- | --- | --- | --- |"]
     for cls in dict.fromkeys(ERRORS.values()):
         builtin = next((f"`{base.__name__}`" for base in cls.__bases__ if base.__module__ == "builtins"), "")
         about = text_of(cls).replace("\n\n", " ")
@@ -102,26 +102,26 @@ def reference() -> str:
     return "\n\n".join([*parts, "## Errors", text_of(DfsError), "\n".join(members(DfsError)), errors()]) + "\n\n"
 
 
-def written_anew(text: str) -> str:
+def regenerated(text: str) -> str:
     before, _, rest = text.partition(BEGIN)
     return before + BEGIN + "\n" + reference() + END + rest.partition(END)[2]
 
 
-def test_the_reference_is_what_the_docstrings_say() -> None:
+def test_reference_matches_docstrings() -> None:
     text = DOCUMENT.read_text("utf-8")
-    assert text == written_anew(text), "run: make docs"
+    assert text == regenerated(text), "run: make docs"
 
 
 def test_every_class_that_the_client_takes_or_returns_is_described() -> None:
-    told = {cls.__name__ for classes in CLASSES.values() for cls in classes}
+    documented = {cls.__name__ for classes in CLASSES.values() for cls in classes}
     named = {
         name
         for line in members(DfsClient)
         for name in re.findall(r"\b[A-Z]\w+", line.partition("\n")[0])
         if isinstance(getattr(filesystem, name, None), type) and getattr(filesystem, name).__module__.startswith("dfs")
     }
-    assert {name for name in named if not name.endswith("Reply")} - told <= {"DfsError"}
+    assert {name for name in named if not name.endswith("Reply")} - documented <= {"DfsError"}
 
 
 if __name__ == "__main__":
-    DOCUMENT.write_text(written_anew(DOCUMENT.read_text("utf-8")), "utf-8")
+    DOCUMENT.write_text(regenerated(DOCUMENT.read_text("utf-8")), "utf-8")
