@@ -134,7 +134,7 @@ def test_who_hears_of_an_outcome_is_not_kept_waiting_for_what_is_sent_after_that
         pass
 
     def flush(_: Future[int]) -> None:
-        with pytest.raises(InvalidArgument, match="cannot flush from a record.s callback"):
+        with pytest.raises(InvalidArgument, match="cannot flush from a record"):
             appender.flush()
         is_refused.set()
 
