@@ -383,8 +383,8 @@ class Masters:
             if not history.last_results:
                 raise DeadlineExceeded(f"timed out before contacting a master of cluster {self._cluster!r}")
             raise ConnectionFailed(
-                f"cannot reach any master of cluster {self._cluster!r} ({history.results}); check that they are running "
-                f"({way_to_start(self._configured)}) and that the addresses are correct",
+                f"cannot reach any master of cluster {self._cluster!r} ({history.results}); check that they are "
+                f"running ({way_to_start(self._configured)}) and that the addresses are correct",
                 address=self._configured[0],
             )
         raise NoQuorum(

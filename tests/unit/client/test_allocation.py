@@ -1,4 +1,4 @@
-"""Do the threads of an upload share one deadline when they ask for chunks, and does the pool keep what is useful?"""
+"""Tests of chunk allocation deadlines, server exclusion and connection pool eviction."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ from dfs.testing.clock import FakeClock
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 THREADS = 4
-TIMEOUT_S = 2.0  # far more than a thread of a busy machine waits for its turn
+TIMEOUT_S = 2.0  # far longer than a scheduling delay on a busy machine
 
 
 def server(number: int) -> ServerInfo:
     return ServerInfo(ServerId(bytes([number]) * 16), f"c{number}", f"127.0.0.1:{number}", "", is_alive=True)
 
 
-class SilentMasters:
-    """Stands where dfs.client.rpc.masters.Masters stands: every call lasts until its deadline."""
+class UnresponsiveMasters:
+    """A fake `Masters` whose calls block until their deadline."""
 
     def __init__(self) -> None:
         self.deadlines: list[Deadline] = []
@@ -48,7 +48,7 @@ class SilentMasters:
 
 
 class FewServers:
-    """Masters that know three servers more than are excluded at most: whoever excludes more is refused."""
+    """A fake `Masters` that refuses an allocation if it excludes too many servers."""
 
     def __init__(self, excluded_max: int) -> None:
         self.excluded_max = excluded_max
@@ -63,7 +63,7 @@ class FewServers:
 
 
 class IdleChannel:
-    """Stands where a Channel stands while it lies in a pool."""
+    """A fake `Channel` that stays idle in a pool."""
 
     is_broken = False
 
@@ -78,7 +78,7 @@ class IdleChannel:
 
 
 @pytest.mark.parametrize(("excluded_max", "tries"), [(2, 1), (1, 2), (0, 3)])
-def test_a_server_that_failed_for_this_chunk_is_the_last_to_be_taken_again(excluded_max: int, tries: int) -> None:
+def test_server_that_failed_this_chunk_is_reused_last(excluded_max: int, tries: int) -> None:
     masters, health = FewServers(excluded_max), ServerHealth()
     failed_before, failed_now = server(7), server(8)
     health.failed(failed_before, time.monotonic())
@@ -88,8 +88,8 @@ def test_a_server_that_failed_for_this_chunk_is_the_last_to_be_taken_again(exclu
     assert masters.asked == [(now, before), (now,), ()][:tries]
 
 
-def test_threads_that_wait_for_one_that_asks_share_its_deadline_and_its_error() -> None:
-    masters = SilentMasters()
+def test_waiting_threads_share_allocation_deadline_and_error() -> None:
+    masters = UnresponsiveMasters()
     allocator = Allocator(ChunkReserve(cast(Masters, masters), ServerHealth()), 0, TIMEOUT_S)
     begun_s: list[float] = []
     words: list[str] = []
@@ -119,7 +119,7 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Callable[..., object]:
 
 
 @pytest.mark.usefixtures("connect")
-def test_channels_to_servers_of_the_past_do_not_keep_others_out_of_the_pool() -> None:
+def test_expired_channels_do_not_fill_the_pool() -> None:
     clock = FakeClock()
     pool = ChannelPool(KEY, clock)
     lent = []
@@ -136,7 +136,7 @@ def test_channels_to_servers_of_the_past_do_not_keep_others_out_of_the_pool() ->
     assert lent[-1].is_closed
 
 
-def test_last_words_of_a_peer_are_told_and_not_taken_for_a_broken_protocol() -> None:
+def test_connection_error_reply_is_not_a_protocol_error() -> None:
     class Talking:
         address = "10.0.0.1:1"
 

@@ -1,4 +1,4 @@
-"""Does an appender keep its word when those who hear of outcomes are slow, when there are no threads, after a fork?"""
+"""Tests of the appender with slow callbacks, at the thread limit and after a fork."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from dfs.net.parts import LocatedTail, ServerInfo
 from tests.support.forks import is_refused_in_a_child
 
 WAIT_S = 20.0
-SHORT_S = 0.2  # for what must not happen
+SHORT_S = 0.2  # time to wait for something that must not happen
 TAIL = LocatedTail(ChunkHandle(b"h" * 16), 0, b"token", (0,))
 SERVER = ServerInfo(ServerId(b"s" * 16), "c1", "127.0.0.1:1", "", is_alive=True)
 
 
 class Cluster:
-    """Masters and chunk server in one: takes every record when it may, or fails."""
+    """A combined fake of the masters and a chunk server that accepts records when released, or fails."""
 
     def __init__(self) -> None:
         self.may_answer = threading.Event()
@@ -75,17 +75,15 @@ def appender(cluster: Cluster) -> Appender:
 
 
 def two_in_one_batch(appender: Appender, cluster: Cluster) -> tuple[Future[int], Future[int]]:
-    """Return two records that are sent together, behind one that holds them up until `may_answer`."""
+    """Return two records that form one batch, queued behind a record that blocks until `may_answer`."""
     cluster.may_answer.clear()
     appender.append(b"first")
-    while appender._waiting:  # it is on its way
+    while appender._waiting:  # until the record is in flight
         pass
     return appender.append(b"second"), appender.append(b"third")
 
 
-def test_flush_returns_when_all_outcomes_are_known_however_slow_who_hears_of_them_is(
-    appender: Appender, cluster: Cluster
-) -> None:
+def test_flush_waits_for_all_futures_despite_slow_callback(appender: Appender, cluster: Cluster) -> None:
     second, third = two_in_one_batch(appender, cluster)
     is_heard, may_go_on, is_flushed = threading.Event(), threading.Event(), threading.Event()
 
@@ -110,7 +108,7 @@ def test_flush_returns_when_all_outcomes_are_known_however_slow_who_hears_of_the
     appender.close()
 
 
-def test_who_hears_of_an_outcome_may_flush(appender: Appender, cluster: Cluster) -> None:
+def test_callback_may_flush(appender: Appender, cluster: Cluster) -> None:
     second, third = two_in_one_batch(appender, cluster)
     is_flushed = threading.Event()
 
@@ -125,12 +123,10 @@ def test_who_hears_of_an_outcome_may_flush(appender: Appender, cluster: Cluster)
     appender.close()
 
 
-def test_who_hears_of_an_outcome_is_not_kept_waiting_for_what_is_sent_after_that(
-    appender: Appender, cluster: Cluster
-) -> None:
+def test_callback_cannot_wait_for_later_records(appender: Appender, cluster: Cluster) -> None:
     cluster.may_answer.clear()
     first, is_refused = appender.append(b"first"), threading.Event()
-    while appender._waiting:  # it is on its way
+    while appender._waiting:  # until the record is in flight
         pass
 
     def flush(_: Future[int]) -> None:
@@ -155,11 +151,11 @@ def test_a_cancelled_record_takes_no_other_ones_offset(appender: Appender, clust
 
 
 @pytest.mark.parametrize("is_abandoned", [False, True])
-def test_who_hears_of_a_failure_may_wait_for_somebody_who_appends(
+def test_failure_callback_may_wait_for_appending_thread(
     appender: Appender, cluster: Cluster, is_abandoned: bool
 ) -> None:
     second, _ = two_in_one_batch(appender, cluster)
-    accounts = threading.Lock()  # of a program that counts what it has appended
+    accounts = threading.Lock()  # the lock of a program that counts its records
     is_hearing, is_appending, counted = threading.Event(), threading.Event(), threading.Event()
 
     def hear(_: Future[int]) -> None:
@@ -197,7 +193,7 @@ def length_of(trace: TracebackType | None) -> int:
     return count
 
 
-def test_a_program_that_goes_on_after_a_failure_does_not_fill_the_memory(appender: Appender) -> None:
+def test_appends_after_failure_do_not_leak_memory(appender: Appender) -> None:
     appender.abandon()
     for _ in range(10):
         with pytest.raises(DeadlineExceeded) as caught:
@@ -205,7 +201,7 @@ def test_a_program_that_goes_on_after_a_failure_does_not_fill_the_memory(appende
     assert length_of(caught.value.__traceback__) < 10, "each call would be kept, with its record"
 
 
-def test_an_appender_without_a_thread_takes_nothing_and_may_have_one_later(
+def test_appender_rejects_records_at_thread_limit_and_recovers(
     appender: Appender, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refused(_: threading.Thread) -> None:
@@ -223,7 +219,7 @@ def test_an_appender_without_a_thread_takes_nothing_and_may_have_one_later(
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_an_appender_is_not_shared_with_a_forked_child(appender: Appender) -> None:
     assert appender.append(b"first").result(WAIT_S) == 0
-    with appender._changed:  # as it may be when another thread forks
+    with appender._changed:  # another thread may hold it at the time of the fork
         assert is_refused_in_a_child(
             (lambda: appender.append(b"second"), lambda: appender.last_sequence, appender.flush),
             (appender.close, appender.abandon),

@@ -1,4 +1,4 @@
-"""Does a chunk of any size reach all its servers, and is the right one blamed when it does not? Over real sockets."""
+"""Tests of chunk writes over real sockets: all replicas are stored, and failures name the right server."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, soon
 
 @pytest.fixture
 def servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[LoopbackChunkServer]]:
-    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # power cuts are not in question here
+    monkeypatch.setattr(os, "fsync", lambda _fd: None)  # durability is not tested here
     with ExitStack() as stack:
         made = []
         for name in ("a", "b", "c"):
@@ -45,7 +45,7 @@ def writer() -> Iterator[ChunkWriter]:
 
 @dataclass(frozen=True)
 class Source:
-    """A chunk of bytes at hand; `fails_at`: from where on its file cannot be read."""
+    """An in-memory chunk source whose reads fail from offset `fails_at`."""
 
     data: bytes
     fails_at: int = 1 << 60
@@ -79,12 +79,12 @@ def test_all_servers_have_the_chunk_when_it_is_acknowledged(
         assert all(server.store.verify(handle) for server in servers[:count])
 
 
-WAYS = [4096, FAN_OUT_SIZE_MAX + 1, STORE_SIZE_MAX + 1]  # to all at once; along the chain; likewise, in pieces
+WAYS = [4096, FAN_OUT_SIZE_MAX + 1, STORE_SIZE_MAX + 1]  # fan-out; chain; streamed chain
 
 
 @pytest.mark.parametrize("size", WAYS)
 @pytest.mark.parametrize("full", [0, 1, 2])
-def test_the_server_that_refuses_is_the_one_to_leave_out(
+def test_refusing_server_is_excluded(
     writer: ChunkWriter, servers: list[LoopbackChunkServer], full: int, size: int
 ) -> None:
     store(writer, target_on(servers), b"before")
@@ -95,7 +95,7 @@ def test_the_server_that_refuses_is_the_one_to_leave_out(
     assert failure.value.error.retry is Retry.OTHER
     assert [server.address for server in failure.value.failed] == [servers[full].address]
     others = [server for server in servers if server is not servers[full]]
-    for text in (b"first", b"second"):  # no answer of the chunk that failed is taken for one of these
+    for text in (b"first", b"second"):  # a late reply for the failed chunk must not be used for these
         handle = store(writer, target_on(others), text)
         assert all(server.store.verify(handle) for server in others)
 
@@ -113,16 +113,14 @@ def test_a_server_that_died_is_named(
 
 
 @pytest.mark.parametrize("size", WAYS)
-def test_a_token_that_is_too_old_is_nobodys_fault(
-    writer: ChunkWriter, servers: list[LoopbackChunkServer], size: int
-) -> None:
+def test_expired_token_excludes_no_server(writer: ChunkWriter, servers: list[LoopbackChunkServer], size: int) -> None:
     with pytest.raises(ChunkNotWritten) as failure:
         store(writer, target_on(servers, lifetime_s=-5.0), bytes(size))
     assert isinstance(failure.value.error, TokenExpired)
     assert failure.value.failed == ()
 
 
-def test_a_source_that_fails_or_a_transfer_that_is_over_leaves_nothing(
+def test_failed_source_or_cancelled_transfer_leaves_nothing(
     writer: ChunkWriter, servers: list[LoopbackChunkServer]
 ) -> None:
     target, data = target_on(servers), os.urandom(1_000_000)
@@ -134,17 +132,17 @@ def test_a_source_that_fails_or_a_transfer_that_is_over_leaves_nothing(
         writer.write(target, Source(data), lambda _sent: None, cancellation)
     wait_until(lambda: not any(each.temporaries() or each.service.active_streams for each in servers), soon())
     assert [server.store.replica(target.handle) for server in servers] == [None] * 3
-    store(writer, target_on(servers), data)  # a server may hear of the chunk given up only now
+    store(writer, target_on(servers), data)  # a server may notice the abandoned chunk only now
 
 
-def test_connections_are_used_again(writer: ChunkWriter, servers: list[LoopbackChunkServer]) -> None:
+def test_connections_are_reused(writer: ChunkWriter, servers: list[LoopbackChunkServer]) -> None:
     for _ in range(20):
         store(writer, target_on(servers), b"again")
     wait_until(lambda: all(server.connections == 1 for server in servers), soon())
 
 
-def test_a_slow_upload_goes_on_when_each_of_several_servers_breaks_it_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A minute for each try, in which bytes arrive all the time; the clock is the test's."""
+def test_slow_upload_survives_several_server_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each attempt makes steady progress for a minute on a fake clock."""
     now_s, tries = 0.0, 0
     monkeypatch.setattr("dfs.clock.time.monotonic", lambda: now_s)
     monkeypatch.setattr("dfs.clock.time.sleep", lambda _: None)

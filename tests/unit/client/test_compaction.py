@@ -1,4 +1,4 @@
-"""Does the plan of merges join what is small, leave what is large, and never lose a byte?"""
+"""Tests of merge planning: small extents are merged, large ones are kept, and no byte is lost."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def test_any_plan_covers_whole_small_extents_in_order_and_at_most_a_chunk_each(l
 
 
 @given(st.lists(st.integers(1, CHUNK), max_size=60))
-def test_after_a_merge_few_small_extents_are_left_beside_each_other(lengths: list[int]) -> None:
-    """Two neighbours are never both small enough to be one: a merge that runs again finds nothing that pays."""
+def test_merge_leaves_no_mergeable_neighbors(lengths: list[int]) -> None:
+    """No two adjacent extents can still be merged, so a second merge finds nothing to do."""
     after: list[int] = []
     merges = {merge.offset: merge for merge in plan_merges(lengths, CHUNK)}
     offset = skip_until = 0

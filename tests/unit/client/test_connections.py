@@ -1,4 +1,4 @@
-"""Is a connection that was cut off while it was lent, or that another process has too, never lent again?"""
+"""Tests that interrupted connections, and connections inherited across a fork, are never reused."""
 
 from __future__ import annotations
 
@@ -28,42 +28,42 @@ from dfs.net.messages import MakeDirectory, Stat, StatReply, Touch
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.stream import SocketStream
 
-NOBODY = "127.0.0.1:1"  # where a new connection is refused
-SERVER = ServerInfo(new_server_id(), "c1", NOBODY, "", is_alive=True)
+CLOSED_PORT = "127.0.0.1:1"  # refuses connections
+SERVER = ServerInfo(new_server_id(), "c1", CLOSED_PORT, "", is_alive=True)
 KEY = ClusterKey.from_secret(b"x" * 32, "test")
 
 
 @contextlib.contextmanager
 def connected() -> Iterator[tuple[Channel, socket.socket]]:
     mine, theirs = socket.socketpair()
-    with theirs, Channel(SocketStream(mine, NOBODY)) as channel:
+    with theirs, Channel(SocketStream(mine, CLOSED_PORT)) as channel:
         yield channel, theirs
 
 
-def test_a_connection_that_worked_a_moment_ago_is_lent_again() -> None:
+def test_recently_used_connection_is_reused() -> None:
     pool = ChannelPool(KEY)
     with connected() as (channel, _):
-        pool.give(NOBODY, channel)
-        assert pool.take(NOBODY, Deadline.after(5.0)) is channel
+        pool.give(CLOSED_PORT, channel)
+        assert pool.take(CLOSED_PORT, Deadline.after(5.0)) is channel
 
 
-def test_a_connection_that_was_cut_off_behind_its_last_reply_is_not_lent_again() -> None:
+def test_interrupted_connection_is_not_reused() -> None:
     pool, cancellation = ChannelPool(KEY), Cancellation()
     with connected() as (channel, _):
         with cancellation.watched(channel):
-            cancellation.cancel()  # the transfer ends while this part of it has all it wanted, and looks at no flag
-        pool.give(NOBODY, channel)
+            cancellation.cancel()  # cancelled after this part has finished, so it never checks the flag
+        pool.give(CLOSED_PORT, channel)
         with pytest.raises(ConnectionFailed):
-            pool.take(NOBODY, Deadline.after(5.0))
+            pool.take(CLOSED_PORT, Deadline.after(5.0))
         assert channel.fileno() == -1
 
 
-def test_a_message_that_cannot_be_written_is_told_at_once() -> None:
-    """It was sent to nobody, so nothing has happened."""
+def test_unencodable_message_fails_immediately() -> None:
+    """The message was never sent, so it had no effect."""
     pool = ChannelPool(KEY)
     with connected() as (channel, _):
-        pool.give(NOBODY, channel)
-        calls = Calls(Masters("test", (NOBODY,), pool))
+        pool.give(CLOSED_PORT, channel)
+        calls = Calls(Masters("test", (CLOSED_PORT,), pool))
         with pytest.raises(InvalidArgument, match="larger than any"):
             calls.call(lambda call: Touch(call, "/f", 1 << 70), StatReply, Deadline.after(5.0))
 
@@ -76,13 +76,13 @@ def never(*_: object) -> NoReturn:
 
 
 def in_child(work: Callable[[], object]) -> str:
-    """Return what `work` failed with in a forked child."""
+    """Run `work` in a forked child and return its error."""
     reader, writer = os.pipe()
-    with warnings.catch_warnings():  # from 3.12 on fork warns when there are threads; the child uses none of them
+    with warnings.catch_warnings():  # Python 3.12+ warns about fork with threads; the child uses none
         warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if not child:
-        signal.alarm(20)  # it must not wait for ever
+        signal.alarm(20)  # do not hang on a deadlock
         try:
             work()
             os.write(writer, b"nothing")
@@ -100,27 +100,27 @@ def in_child(work: Callable[[], object]) -> str:
 def test_a_connection_is_not_shared_with_a_forked_child() -> None:
     pool = ChannelPool(KEY)
     with connected() as (channel, _):
-        pool.give(NOBODY, channel)
-        told = in_child(lambda: pool.take(NOBODY, Deadline.after(5.0)))
+        pool.give(CLOSED_PORT, channel)
+        told = in_child(lambda: pool.take(CLOSED_PORT, Deadline.after(5.0)))
         assert told.startswith("InvalidArgument")
         assert "create a new one in each process" in told
-        assert pool.take(NOBODY, Deadline.after(5.0)) is channel
+        assert pool.take(CLOSED_PORT, Deadline.after(5.0)) is channel
 
 
-def test_a_descendant_that_got_the_number_of_a_dead_process_is_not_taken_for_it(
+def test_fork_is_detected_despite_pid_reuse(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It would go on with the calls of the dead one, and get the outcomes of those."""
+    """Otherwise it would reuse the dead process's call IDs and receive their results."""
     pool, number = ChannelPool(KEY), os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: number)
-    assert "create a new one in each process" in in_child(lambda: pool.take(NOBODY, Deadline.after(5.0)))
+    assert "create a new one in each process" in in_child(lambda: pool.take(CLOSED_PORT, Deadline.after(5.0)))
 
 
 @pytest.mark.parametrize("use", ["call", "read", "change", "reserve", "range"])
 def test_a_client_is_not_shared_with_a_forked_child_whatever_its_other_threads_are_doing(use: str) -> None:
-    """A lock that one of them holds at the fork is held in the child for ever."""
-    masters = Masters("test", (NOBODY,), ChannelPool(KEY), unreachable_grace_s=0.0)
-    masters._unresponsive_until_s[NOBODY] = float("inf")
+    """A lock that another thread holds at the fork stays locked in the child."""
+    masters = Masters("test", (CLOSED_PORT,), ChannelPool(KEY), unreachable_grace_s=0.0)
+    masters._unresponsive_until_s[CLOSED_PORT] = float("inf")
     calls, reserve = Calls(masters), ChunkReserve(masters, ServerHealth())
     reader = ReplicaReader(masters._pool, ServerHealth(), LocalReplicas(KEY, is_used=False), 0.0)
     located = Located(0, 0, LocatedExtent(new_chunk_handle(), 0, 5, 5, 0, b"", (0,)), (SERVER,))

@@ -1,4 +1,4 @@
-"""Are local files read whole, written whole, and never left behind half?"""
+"""Tests that local files are read completely, written atomically and never left partial."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def _no_unnamed_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let targets need a name from the start; test_client_local_targets.py asks about those that do not."""
+    """Disable O_TMPFILE; test_local_targets.py covers unnamed files."""
     without_unnamed_files(monkeypatch)
 
 
@@ -36,7 +36,7 @@ def joined(chunk: StreamChunk) -> bytes:
 
 
 class Trickle(io.RawIOBase):
-    """A stream without readinto of its own that gives 1,000 bytes at a time."""
+    """A stream that returns 1,000 bytes at a time."""
 
     def __init__(self, data: bytes) -> None:
         self._data = io.BytesIO(data)
@@ -51,7 +51,7 @@ class Trickle(io.RawIOBase):
 
 
 class OnlyRead:
-    """The least that may be called a stream."""
+    """A minimal stream with only a `read` method."""
 
     def __init__(self, data: bytes) -> None:
         self._data = io.BytesIO(data)
@@ -101,7 +101,7 @@ def test_a_source_that_is_not_there_or_no_file_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [io.BytesIO, Trickle, OnlyRead])
-def test_a_stream_is_cut_into_chunks_of_whole_blocks(kind: type) -> None:
+def test_stream_is_split_into_chunks_of_whole_blocks(kind: type) -> None:
     data = os.urandom(5 * BLOCK_SIZE + 17)
     stream: BinaryIO = kind(data)
     got = b""
@@ -140,7 +140,7 @@ def test_a_non_blocking_stream_without_data_is_refused_and_not_spun_on() -> None
 # --- targets -----------------------------------------------------------------------------------------------------
 
 
-def test_a_file_that_only_claims_to_be_empty_is_read_to_its_end(tmp_path: Path) -> None:
+def test_file_reporting_size_zero_is_read_completely(tmp_path: Path) -> None:
     claimed = Path("/proc/self/status")
     assert claimed.stat().st_size == 0
     chunk = StreamChunk()
@@ -155,7 +155,7 @@ def test_a_file_that_only_claims_to_be_empty_is_read_to_its_end(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("name", [".", "..", "/"])
-def test_a_folder_is_never_a_target_whatever_it_is_called(name: str) -> None:
+def test_directory_is_never_a_target(name: str) -> None:
     with pytest.raises(IsADirectory):
         NewFile(Path(name))
 
@@ -217,7 +217,7 @@ def test_the_longest_name_fits_with_its_temporary(tmp_path: Path) -> None:
         assert (tmp_path / name).exists()
 
 
-def test_no_space_is_known_before_the_bytes_come(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_detected_before_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(_descriptor: int, _offset: int, _size: int) -> None:
         raise OSError(28, "No space left on device")
 
@@ -229,9 +229,7 @@ def test_no_space_is_known_before_the_bytes_come(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.parametrize("is_there", [True, False])
-def test_a_system_that_cannot_reserve_is_used_all_the_same(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_there: bool
-) -> None:
+def test_download_works_without_fallocate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_there: bool) -> None:
     def cannot(_descriptor: int, _offset: int, _size: int) -> None:
         raise OSError(95, "Operation not supported")
 
@@ -252,7 +250,7 @@ def test_a_system_that_cannot_reserve_is_used_all_the_same(
 def test_a_thread_that_outlives_its_transfer_touches_no_other_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_read: bool
 ) -> None:
-    """As when Ctrl-C is pressed once more while the threads of a transfer are waited for."""
+    """This happens when a second Ctrl-C interrupts the wait for a transfer's threads."""
     path = tmp_path / "file"
     path.write_bytes(b"mine" * 100_000)
     other = tmp_path / "other"
@@ -275,7 +273,7 @@ def test_a_thread_that_outlives_its_transfer_touches_no_other_file(
     thread.start()
     assert is_within.wait(20)
     file.close()
-    with other.open("r+b"):  # it has the number that was closed, if one was
+    with other.open("r+b"):  # reuses the descriptor number if it was closed
         may_go_on.set()
         thread.join(20)
     assert bytes(buffer) == path.read_bytes()
@@ -296,9 +294,7 @@ def test_small_file_appears_whole_and_replaces_only_when_asked(tmp_path: Path) -
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(["empty", target.name])
 
 
-def test_small_file_that_cannot_be_made_takes_nobody_else_s_temporary_away(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_create_keeps_other_temporary_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real, names = os.open, list[str]()
 
     def taken(path: str, flags: int, *rest: int) -> int:
@@ -330,7 +326,7 @@ def test_small_file_that_cannot_be_written_leaves_nothing(tmp_path: Path, monkey
     assert [path.name for path in tmp_path.iterdir()] == ["folder"]
 
 
-def test_small_file_is_made_where_no_hard_links_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_file_is_created_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(_source: str, _target: str) -> None:
         raise OSError(errno.EPERM, "no hard links here")
 

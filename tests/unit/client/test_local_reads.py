@@ -1,4 +1,4 @@
-"""Are replicas of the own machine let go of when there are no threads, when looking after them fails, after a fork?"""
+"""Tests that local replicas are released at the thread limit, after cleanup errors and after a fork."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ EXTENT = LocatedExtent(ChunkHandle(b"h" * 16), 0, len(DATA), len(DATA), crc32c(D
 
 @pytest.fixture
 def local(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalReplicas]:
-    """Replicas of a server that hands over the one that it has, by a door that nobody has to enter."""
+    """A replica cache whose server passes its only replica without a socket."""
     path = tmp_path / "replica"
     path.write_bytes(DATA)
 
@@ -50,10 +50,10 @@ def local(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalRepl
     replicas.close()
 
 
-def test_kernel_that_gives_nothing_for_what_is_not_in_memory_does_not_damage_a_replica(
+def test_empty_read_on_cache_miss_is_not_corruption(
     local: LocalReplicas, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """As Linux 5.9 and 5.10 do with RWF_NOWAIT. The true end of a file still tells of damage."""
+    """Linux 5.9 and 5.10 return 0 on a cache miss with RWF_NOWAIT. A real end of file still means corruption."""
     monkeypatch.setattr(os, "preadv", lambda *_arguments: 0)
     replica, buffer = found(local), memoryview(bytearray(len(DATA)))
     assert not replica.read(0, buffer)
@@ -85,19 +85,17 @@ def is_closed(fd: int) -> bool:
     return False
 
 
-def test_without_a_thread_a_replica_is_read_and_not_held(
+def test_replica_is_not_cached_at_thread_limit(
     local: LocalReplicas, no_threads: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     buffer = memoryview(bytearray(len(DATA)))
     assert found(local).read(0, buffer)
     assert buffer == DATA
-    assert not local.holders(), "nobody would let go of it"
+    assert not local.holders(), "no thread would ever close it"
     monkeypatch.undo()
 
 
-def test_what_is_held_is_looked_after_as_soon_as_there_are_threads(
-    local: LocalReplicas, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cleanup_starts_once_threads_are_available(local: LocalReplicas, monkeypatch: pytest.MonkeyPatch) -> None:
     start = threading.Thread.start
     refusals = [RuntimeError("can't start new thread")]
 
@@ -113,7 +111,7 @@ def test_what_is_held_is_looked_after_as_soon_as_there_are_threads(
     wait_until(lambda: not local.holders(), Deadline.after(WAIT_S))
 
 
-def test_a_removed_file_is_let_go_of_without_a_thread(no_threads: None, tmp_path: Path) -> None:
+def test_deleted_file_is_closed_at_thread_limit(no_threads: None, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.touch()
     fd = os.open(path, os.O_RDONLY)
@@ -123,7 +121,7 @@ def test_a_removed_file_is_let_go_of_without_a_thread(no_threads: None, tmp_path
     assert is_closed(fd)
 
 
-def test_one_look_that_fails_is_not_the_last(local: LocalReplicas, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cleanup_continues_after_an_error(local: LocalReplicas, monkeypatch: pytest.MonkeyPatch) -> None:
     open_doors: Callable[[LocalReplicas], set[ServerId]] = LocalReplicas._open_channels
     bugs = [ZeroDivisionError()]
 
@@ -141,7 +139,7 @@ def test_one_look_that_fails_is_not_the_last(local: LocalReplicas, monkeypatch: 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_an_open_file_is_not_shared_with_a_forked_child(local: LocalReplicas) -> None:
-    """Whatever lock is held at the fork, by a thread that the child does not have, nobody waits for it there."""
+    """The child must not wait for a lock that another thread held at the fork."""
     status = FileStatus("/f", Kind.FILE, len(DATA), len(DATA), 0, 1, 1, 1, 1)
     reader = ReplicaReader(ChannelPool(KEY), ServerHealth(), local, WAIT_S)
     table = ExtentTable(LocateReply(status, 0, (EXTENT,), (SERVER,), False), lambda _: pytest.fail("one page is all"))

@@ -1,4 +1,4 @@
-"""Does a fetched file appear whole, as the one that it replaces was, with nothing left of a program that was killed?"""
+"""Tests that a download appears atomically, inherits mode and owner, and leaves nothing after a kill."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dfs.errors import AlreadyExists, IsADirectory, LocalFileError, NotFound
 
 
 def without_unnamed_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let every folder be as on NFS."""
+    """Make O_TMPFILE fail, as on NFS."""
     real = os.open
 
     def refuse(path: str, flags: int, *rest: int, **more: int) -> int:
@@ -29,7 +29,7 @@ def without_unnamed_files(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(params=["unnamed", "named"])
 def _both_ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run a test as on ext4, and as on file systems that have no unnamed files."""
+    """Run a test both with and without O_TMPFILE support."""
     if request.param == "named":
         without_unnamed_files(monkeypatch)
 
@@ -52,8 +52,8 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_nothing_has_a_name_before_it_is_whole(tmp_path: Path) -> None:
-    """So whoever is killed meanwhile leaves nothing."""
+def test_incomplete_file_has_no_name(tmp_path: Path) -> None:
+    """A process that is killed during the download therefore leaves nothing behind."""
     file = NewFile(tmp_path / "f")
     file.write(memoryview(b"half"), 0)
     assert names(tmp_path) == []
@@ -63,7 +63,7 @@ def test_nothing_has_a_name_before_it_is_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("_both_ways")
-def test_the_file_that_is_replaced_leaves_its_mode(tmp_path: Path) -> None:
+def test_replacement_inherits_mode(tmp_path: Path) -> None:
     for name, wanted in (("key", 0o600), ("run.sh", 0o755), ("locked", 0o400)):
         (tmp_path / name).write_bytes(b"old and longer")
         (tmp_path / name).chmod(wanted)
@@ -82,7 +82,7 @@ def test_the_file_that_is_replaced_leaves_its_mode(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root may give files away")
 @pytest.mark.usefixtures("_both_ways")
-def test_the_file_that_is_replaced_leaves_its_owner(tmp_path: Path) -> None:
+def test_replacement_inherits_owner(tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_bytes(b"old")
     os.chown(path, 4711, 4712)
@@ -111,9 +111,7 @@ def test_a_taken_name_is_replaced_only_when_asked(tmp_path: Path) -> None:
         write_new(tmp_path / "none" / "f", memoryview(b"x"), overwrite=False)
 
 
-def test_what_a_killed_program_left_while_it_replaced_a_file_is_used_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_leftover_of_killed_replace_is_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "f"
     path.write_bytes(b"old")
     with monkeypatch.context() as patch:
@@ -125,9 +123,7 @@ def test_what_a_killed_program_left_while_it_replaced_a_file_is_used_again(
     assert (names(tmp_path), path.read_bytes()) == (["f"], b"new")
 
 
-def test_leftovers_without_a_living_writer_are_removed_where_files_need_names(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unlocked_leftovers_are_removed_without_o_tmpfile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     without_unnamed_files(monkeypatch)
     (tmp_path / ".f.0123456789ab.part").write_bytes(b"of a killed program")
     (tmp_path / ".f.part").write_bytes(b"a person's")
@@ -141,9 +137,7 @@ def test_leftovers_without_a_living_writer_are_removed_where_files_need_names(
     assert names(tmp_path) == [".f.part", "f"]
 
 
-def test_a_new_file_that_another_program_takes_for_a_leftover_is_made_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_temporary_removed_as_leftover_is_recreated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     without_unnamed_files(monkeypatch)
     flock, taken = fcntl.flock, list[str]()
 
@@ -152,7 +146,7 @@ def test_a_new_file_that_another_program_takes_for_a_leftover_is_made_again(
             return flock(fd, how)
         taken.extend(names(tmp_path))
         leftover = tmp_path / taken[0]
-        with leftover.open("r+b") as other:  # between the making and the lock
+        with leftover.open("r+b") as other:  # between creation and locking
             flock(other.fileno(), how)
             try:
                 return flock(fd, how)
@@ -165,16 +159,16 @@ def test_a_new_file_that_another_program_takes_for_a_leftover_is_made_again(
     assert (names(tmp_path), (tmp_path / "f").read_bytes()) == (["f"], b"new")
 
 
-def test_devices_and_pipes_are_told_from_files(tmp_path: Path) -> None:
+def test_devices_and_fifos_are_special(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "link").symlink_to("/dev/null")
     assert is_special(Path("/dev/null"))
     assert is_special(tmp_path / "pipe")
-    assert is_special(tmp_path / "link")  # as /dev/stdout is one
+    assert is_special(tmp_path / "link")  # like /dev/stdout
     assert not any(map(is_special, (tmp_path, tmp_path / "none")))
 
 
-def test_a_file_that_others_always_replace_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replace_retries_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "f"
     path.write_bytes(b"old")
     monkeypatch.setattr(local_files, "_REPLACE_TRIES_MAX", 0)
@@ -182,7 +176,7 @@ def test_a_file_that_others_always_replace_is_given_up(tmp_path: Path, monkeypat
         fetch(path, b"new")
 
 
-def test_the_library_takes_names_and_contents_as_people_have_them() -> None:
+def test_sources_and_targets_accept_common_types() -> None:
     assert sources.opened("a/b") == sources.named("a/b") == Path("a/b")
     stream = sources.opened(b"content")
     assert not isinstance(stream, Path)

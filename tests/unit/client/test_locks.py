@@ -1,4 +1,4 @@
-"""What a client of locks tells the masters, in which order."""
+"""Tests of the order in which a client sends lock and unlock requests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, CallId, FileLock
 
 
-def test_a_lock_is_not_lost_to_an_earlier_one_that_is_unlocked_late(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_unlock_does_not_release_new_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     asked, answers, told = threading.Event(), threading.Event(), list[str]()
     nobody: Any = None
     holder, lock = LockHolder(nobody, nobody, 1), FileLock(2, 7, False, True, 0, LOCK_END)
@@ -38,7 +38,7 @@ def test_a_lock_is_not_lost_to_an_earlier_one_that_is_unlocked_late(monkeypatch:
     assert told == ["UnlockFile", "LockFile"]
 
 
-def test_what_is_still_to_be_unlocked_is_so_before_its_owner_locks_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_unlocks_are_sent_before_new_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     nobody: Any = None
     holder, told = LockHolder(nobody, nobody, 1), list[tuple[str, int]]()
 

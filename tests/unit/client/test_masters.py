@@ -1,4 +1,4 @@
-"""Is each call named once, and are names released when nobody may use them any more?"""
+"""Tests of call IDs, retries and session renewal."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EXPIRED = ErrorReply.of(SessionExpired("gone"))
 
 
 class ScriptedMasters:
-    """Stands where dfs.client.rpc.masters.Masters stands: `answer` is asked with each call id."""
+    """A fake `Masters` that calls `answer` with each call ID."""
 
     def __init__(self, answer: Callable[[CallId], tuple[Message, bool]]) -> None:
         self.answer = answer
@@ -40,14 +40,12 @@ def make(calls: Calls, path: str = "/x") -> Message:
 
 
 @pytest.mark.parametrize("cls", ERRORS.values(), ids=lambda cls: cls.__name__)
-def test_an_error_that_says_never_is_never_repeated_and_no_other_is_final(
-    monkeypatch: pytest.MonkeyPatch, cls: type[DfsError]
-) -> None:
+def test_only_non_retryable_errors_are_final(monkeypatch: pytest.MonkeyPatch, cls: type[DfsError]) -> None:
     masters = Masters("test", ("a:1", "b:1"), cast(ChannelPool, None))
     answer = ErrorReply.of(cls("x"))
     monkeypatch.setattr(masters, "_attempt", lambda *_: answer)
     final = masters._ask_round(Stat("/"), Deadline.after(60), _CallAttempts(), is_patient=True)
-    is_final = cls.retry is Retry.NEVER and cls is not DeadlineExceeded  # that one was the attempt's, not the call's
+    is_final = cls.retry is Retry.NEVER and cls is not DeadlineExceeded  # DeadlineExceeded ends only the attempt
     assert final is (answer if is_final else None)
 
 
@@ -128,14 +126,14 @@ def test_an_expired_session_is_renewed_once_for_a_fresh_call() -> None:
     assert masters.seen[2].session != old
 
 
-def test_a_session_that_expires_at_once_again_is_an_error() -> None:
+def test_second_session_expiry_is_an_error() -> None:
     masters = ScriptedMasters(lambda _: (EXPIRED, False))
     with pytest.raises(SessionExpired):
         make(calls_to(masters))
     assert len(masters.seen) == 2
 
 
-def test_a_resent_call_of_an_expired_session_is_not_repeated_under_another_name() -> None:
+def test_resent_call_is_not_retried_in_new_session() -> None:
     masters = ScriptedMasters(lambda _: (EXPIRED, True))
     with pytest.raises(DeadlineExceeded, match="may or may not have been applied") as caught:
         make(calls_to(masters))
@@ -143,7 +141,7 @@ def test_a_resent_call_of_an_expired_session_is_not_repeated_under_another_name(
     assert len(masters.seen) == 1
 
 
-def test_a_call_that_was_given_up_is_passed_by_first_unacked() -> None:
+def test_first_unacked_passes_abandoned_call() -> None:
     def give_up(call: CallId) -> tuple[Message, bool]:
         raise DeadlineExceeded("gave up")
 
@@ -158,7 +156,7 @@ def test_a_call_that_was_given_up_is_passed_by_first_unacked() -> None:
     assert masters.seen[-1] == CallId(masters.seen[0].session, 3, 3)
 
 
-def test_a_session_never_has_more_calls_between_than_the_masters_keep() -> None:
+def test_outstanding_calls_are_limited() -> None:
     session = Session(new_session_id())
     session.begin()
     session.unfinished.clear()

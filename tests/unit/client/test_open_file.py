@@ -1,4 +1,4 @@
-"""Is the extent of any offset found, however the masters cut a file into pages?"""
+"""Tests that the extent table finds any offset, however the extents are paged."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STATUS = FileStatus("/f", Kind.FILE, 0, 0, 0, 1, 1, 3, 0)
 
 
 class Masters:
-    """Gives pages of a file whose extents have these lengths."""
+    """Returns the pages of a file whose extents have the given lengths."""
 
     def __init__(self, lengths: list[int], page_size: int) -> None:
         self.lengths = lengths
@@ -59,7 +59,7 @@ def test_an_empty_file_has_no_extent() -> None:
     assert ExtentTable(masters.locate(0), masters.locate).find(0) is None
 
 
-def test_a_page_is_asked_for_once_while_it_is_kept() -> None:
+def test_cached_page_is_fetched_once() -> None:
     masters = Masters([10] * 6, 2)
     table = ExtentTable(masters.locate(0), masters.locate)
     for offset in (55, 0, 25, 59, 10, 30):
@@ -67,7 +67,7 @@ def test_a_page_is_asked_for_once_while_it_is_kept() -> None:
     assert masters.asked == [0, 2, 4]
 
 
-def test_a_failed_question_is_asked_again() -> None:
+def test_failed_lookup_is_retried() -> None:
     masters = Masters([10] * 4, 2)
     failures = [Conflict("changed"), None]
 

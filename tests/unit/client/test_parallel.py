@@ -1,4 +1,4 @@
-"""Do the parts of a transfer come in order, stop together, and count each byte once?"""
+"""Tests of ordering, cancellation and progress counting in parallel transfers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_results_come_in_the_order_of_the_items() -> None:
 
 
 @pytest.mark.parametrize(("count", "workers"), [(0, 4), (1, 4), (5, 1)])
-def test_what_needs_no_threads_gets_none(count: int, workers: int) -> None:
+def test_serial_work_starts_no_threads(count: int, workers: int) -> None:
     used = list(in_order(lambda _: threading.current_thread(), range(count), Cancellation(), workers=workers, window=9))
     assert used == [threading.current_thread()] * count
 
@@ -56,7 +56,7 @@ def test_no_more_items_are_taken_than_the_window_allows() -> None:
 
 @pytest.mark.parametrize("workers", [1, 3])
 def test_items_that_are_done_are_not_kept(workers: int) -> None:
-    """An item of a stream holds a chunk's bytes: only as many may live as the window has places."""
+    """A stream item holds a whole chunk, so the window must bound the number of live items."""
 
     class Item:
         pass
@@ -74,7 +74,7 @@ def test_items_that_are_done_are_not_kept(workers: int) -> None:
             del item
 
     assert len(list(in_order(lambda _: None, items(), Cancellation(), workers=workers, window=3))) == 10
-    assert most <= 3 + workers  # a worker that just finished one may not have let go of it yet
+    assert most <= 3 + workers  # a worker may still reference the item it just finished
 
 
 def test_the_first_failure_cancels_all_parts_and_is_the_one_that_is_raised() -> None:
@@ -178,19 +178,19 @@ with lock:
 """
 
 
-def test_a_transfer_that_was_dropped_is_not_waited_for_for_ever_by_who_collects_it() -> None:
-    """The collector may run where a lock is held that the threads of the transfer need to end."""
+def test_garbage_collected_transfer_does_not_deadlock() -> None:
+    """The garbage collector may run while a lock is held that the transfer's threads need in order to exit."""
     result = subprocess.run([sys.executable, "-c", HELD_UP], capture_output=True, text=True, timeout=60, check=False)
     assert (result.returncode, result.stdout) == (0, ""), result.stderr
 
 
-def test_a_transfer_that_was_dropped_is_ended_by_whichever_thread_collects_it() -> None:
-    """A reader in a circle of references is found by the garbage collector, which runs in any thread at any moment."""
+def test_any_thread_can_finalize_abandoned_transfer() -> None:
+    """A reader in a reference cycle is finalized by the garbage collector, which can run on any thread."""
     result = subprocess.run([sys.executable, "-c", ABANDONED], capture_output=True, text=True, timeout=60, check=False)
     assert (result.returncode, result.stdout) == (0, ""), result.stderr
 
 
-def test_without_a_thread_a_transfer_fails_by_name_and_ends_those_that_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_thread_limit_fails_transfer_and_stops_its_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     cancellation, start = Cancellation(), threading.Thread.start
     begun: list[threading.Thread] = []
 
@@ -211,7 +211,7 @@ def test_without_a_thread_a_transfer_fails_by_name_and_ends_those_that_it_has(mo
 
 
 def test_a_transfer_that_ends_in_a_forked_child_ends_nothing_in_its_parent() -> None:
-    """As when a child that was forked in the midst of a read exits, and Python ends the generators that it has, too."""
+    """This happens when a child forked during a read exits and finalizes its inherited generators."""
     mine, theirs = socket.socketpair()
     cancellation = Cancellation()
     with theirs, Channel(SocketStream(mine, "a server")) as channel, cancellation.watched(channel):

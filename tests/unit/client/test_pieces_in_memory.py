@@ -1,4 +1,4 @@
-"""Do pieces from memory and what is left of a read always make up what was wanted?"""
+"""Tests that the pieces read from the page cache and the remaining plan cover exactly the requested range."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ SERVER = ServerInfo(ServerId(b"s" * 16), "c1", "127.0.0.1:1", "", is_alive=True)
 EXTENT = LocatedExtent(ChunkHandle(b"h" * 16), 0, SIZE, SIZE, crc32c(DATA), b"", (0,))
 
 
-class HalfInMemory(LocalReplica):
-    """A replica of DATA whose bytes from `known` on are not in memory."""
+class PartlyCached(LocalReplica):
+    """A replica of DATA that misses the page cache from offset `known`."""
 
     __slots__ = ("known",)
 
@@ -40,7 +40,7 @@ class HalfInMemory(LocalReplica):
 
 @pytest.fixture(autouse=True)
 def all_is_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A memory file cannot be asked what of it is in memory."""
+    """Disable RWF_NOWAIT, which in-memory files do not support."""
     monkeypatch.setattr(local_reads, "READ_FLAGS", 0)
 
 
@@ -51,7 +51,7 @@ def plan_of(start: int, end: int) -> ReadPlan:
 
 
 def taken(plan: ReadPlan, replica: LocalReplica) -> tuple[bytes, ReadPlan | None]:
-    """Return what a stream gives of a plan, and what it leaves."""
+    """Return the bytes yielded for a plan, and the remaining plan."""
     pieces = pieces_in_memory(plan, replica, BufferPool(PIECE_SIZE, 4))
     found = bytearray()
     while True:
@@ -65,31 +65,31 @@ def taken(plan: ReadPlan, replica: LocalReplica) -> tuple[bytes, ReadPlan | None
 def test_pieces_and_the_rest_are_the_wanted_bytes_each_once(seed: int) -> None:
     chance = random.Random(seed)
     start, end = sorted(chance.sample(range(SIZE + 1), 2))
-    found, left = taken(plan_of(start, end), HalfInMemory(chance.randrange(SIZE)))
+    found, left = taken(plan_of(start, end), PartlyCached(chance.randrange(SIZE)))
     if left is not None:
         assert left.block_offset % BLOCK_SIZE == 0
         assert left.file_offset == left.chunk_offset == start + len(found)
-        rest, nothing = taken(left, HalfInMemory())
+        rest, nothing = taken(left, PartlyCached())
         assert nothing is None
         found += rest
     assert found == DATA[start:end]
 
 
-def test_all_is_yielded_in_pieces_that_are_used_again_only_when_they_were_let_go() -> None:
+def test_buffers_are_reused_only_after_release() -> None:
     buffers = BufferPool(PIECE_SIZE, 4)
-    kept = [*pieces_in_memory(plan_of(0, SIZE), HalfInMemory(), buffers)]
+    kept = [*pieces_in_memory(plan_of(0, SIZE), PartlyCached(), buffers)]
     assert max(map(len, kept)) == PIECE_SIZE
     assert b"".join(kept) == DATA
     buffers, addresses = BufferPool(PIECE_SIZE, 4), set()
-    for piece in pieces_in_memory(plan_of(0, SIZE), HalfInMemory(), buffers):
+    for piece in pieces_in_memory(plan_of(0, SIZE), PartlyCached(), buffers):
         addresses.add(id(piece.obj))
         del piece
     assert len(addresses) == 1
 
 
 @pytest.mark.parametrize("at", [0, BLOCK_SIZE, PIECE_SIZE + 5, SIZE - 1])
-def test_a_wrong_byte_is_never_yielded_and_left_with_all_behind_it(at: int) -> None:
-    replica = HalfInMemory()
+def test_corrupt_block_is_not_yielded_and_stays_in_the_plan(at: int) -> None:
+    replica = PartlyCached()
     os.pwrite(replica.file.fd, bytes([DATA[at] ^ 1]), at)
     found, left = taken(plan_of(0, SIZE), replica)
     assert left is not None

@@ -1,4 +1,4 @@
-"""Does the client decide right? Chunks, blocks, retries and orders, without any IO."""
+"""Tests of the client's policies: chunking, read plans, backoff and server order."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Layout:
 
 @st.composite
 def layouts(draw: st.DrawFn) -> Layout:
-    """A file of extents of any alignment in chunks whose bytes tell their place."""
+    """Generate a file of arbitrarily aligned extents, in chunks whose bytes encode their position."""
     extents, content, chunks = [], b"", {}
     for number in range(draw(st.integers(0, 5))):
         chunk_length = draw(st.integers(1, 3 * BLOCK_SIZE))
@@ -127,11 +127,11 @@ def test_a_range_is_clipped_to_the_file(size: int, offset: int, length: int | No
 
 
 @given(attempt=st.integers(1, 10_000), noise=st.floats(0, 1, exclude_max=True))
-def test_pauses_between_attempts_are_bounded_and_never_empty(attempt: int, noise: float) -> None:
+def test_backoff_is_positive_and_bounded(attempt: int, noise: float) -> None:
     assert 0 < backoff_s(attempt, noise) <= BACKOFF_MAX_S
 
 
-def test_a_silent_master_gets_more_time_each_time_up_to_a_limit() -> None:
+def test_timeout_for_unresponsive_master_grows_to_a_limit() -> None:
     times = [attempt_timeout_s(2.0, silences) for silences in range(100)]
     assert times[:3] == [2.0, 4.0, 8.0]
     assert max(times) == 2.0 * ATTEMPT_GROWTH_MAX
@@ -150,7 +150,7 @@ def test_the_presumed_leader_is_asked_first() -> None:
     assert asked(MasterRound(["a", "b", "c"], "b", ()), {}) == ["b", "a", "c"]
 
 
-def test_a_hint_is_followed_at_once_even_to_an_unknown_master() -> None:
+def test_leader_hint_is_followed_even_to_unknown_master() -> None:
     assert asked(MasterRound(["a", "b", "c"], None, ()), {"a": "c"}) == ["a", "c", "b"]
     assert asked(MasterRound(["a", "b"], None, ()), {"a": "x"}) == ["a", "x", "b"]
 
@@ -160,13 +160,13 @@ def test_a_hint_is_followed_at_once_even_to_an_unknown_master() -> None:
     hints=st.dictionaries(st.sampled_from("abcdefgh"), st.sampled_from("abcdefgh")),
     silent=st.sets(st.sampled_from("abcdef")),
 )
-def test_a_loop_of_hints_ends_and_asks_nobody_twice(known: list[str], hints: dict[str, str], silent: set[str]) -> None:
+def test_hint_loop_tries_each_master_once(known: list[str], hints: dict[str, str], silent: set[str]) -> None:
     found = asked(MasterRound(known, None, silent), hints)
     assert found
     assert len(found) == len(set(found))
 
 
-def test_silent_masters_are_left_out_unless_all_are_silent() -> None:
+def test_unresponsive_masters_are_skipped_unless_all_are() -> None:
     assert asked(MasterRound(["a", "b", "c"], "a", {"a"}), {"b": "a"}) == ["b", "c"]
     assert asked(MasterRound(["a", "b"], "b", {"a", "b"}), {}) == ["b", "a"]
 
@@ -174,18 +174,18 @@ def test_silent_masters_are_left_out_unless_all_are_silent() -> None:
 # --- chunk servers ------------------------------------------------------------------------------------------
 
 
-def test_a_failed_write_blames_whom_the_error_names() -> None:
+def test_failed_write_excludes_servers_named_in_error() -> None:
     chain = [server(1), server(2), server(3)]
     assert servers_to_exclude(ChainBroken("x", failed="host2:1,host3:1"), chain) == (chain[1], chain[2])
 
 
-def test_a_failed_write_that_names_nobody_blames_the_head() -> None:
+def test_failed_write_excludes_head_by_default() -> None:
     chain = [server(1), server(2)]
     assert servers_to_exclude(DiskFull("x"), chain) == (chain[0],)
     assert servers_to_exclude(ChainBroken("x", failed="elsewhere:1"), chain) == (chain[0],)
 
 
-def test_an_old_token_is_nobody_s_fault() -> None:
+def test_expired_token_excludes_no_servers() -> None:
     assert servers_to_exclude(TokenExpired("x"), [server(1)]) == ()
 
 

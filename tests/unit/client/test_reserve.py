@@ -1,4 +1,4 @@
-"""Are chunks allocated ahead only as far as they are used, and never used when they are stale?"""
+"""Tests that chunks are preallocated only as needed and never used after they expire."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SERVERS = tuple(ServerInfo(ServerId(bytes([n]) * 16), f"c{n}", f"10.0.0.{n}:7421
 
 
 class CountingMasters:
-    """Stands where dfs.client.rpc.masters.Masters stands: allocates chunks on all servers that are not excluded."""
+    """A fake `Masters` that allocates chunks on all servers that are not excluded."""
 
     def __init__(self, commit_within_s: int = 86_400, write_within_s: int = 3600) -> None:
         self.asked: list[Allocate] = []
@@ -59,7 +59,7 @@ def test_one_put_reserves_nothing_and_many_ask_rarely() -> None:
     assert len(masters.asked) < 40
 
 
-def test_each_replication_has_its_own_chunks_and_the_size_costs_no_question_of_its_own() -> None:
+def test_reserve_is_per_replication_and_caches_chunk_size() -> None:
     masters = CountingMasters()
     reserve = made(masters)
     assert reserve.chunk_size(2, soon()) == 1 << 20
@@ -68,7 +68,7 @@ def test_each_replication_has_its_own_chunks_and_the_size_costs_no_question_of_i
     assert [request.replication for request in masters.asked] == [2, 3]
 
 
-def test_chunks_that_grew_old_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_allocations_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     masters = CountingMasters()
     reserve = made(masters)
     for _ in range(4):
@@ -79,11 +79,11 @@ def test_chunks_that_grew_old_are_not_used(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def sleep(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    """Let this computer be suspended: its monotonic clock stands still, the masters' time goes on."""
+    """Simulate a system suspend: the monotonic clock stops while the masters' time advances."""
     monkeypatch.setattr(allocation, "boot_s", lambda: boot_s() + seconds)
 
 
-def test_a_computer_that_slept_commits_no_chunks_that_are_garbage_by_now(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_chunks_are_not_committed_after_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
     allocator = Allocator(made(CountingMasters(commit_within_s=3600)), 3, 10.0)
     allocator.take()
     allocator.check_commit_time()
@@ -95,7 +95,7 @@ def test_a_computer_that_slept_commits_no_chunks_that_are_garbage_by_now(monkeyp
 
 
 @pytest.mark.parametrize("within", [(86_400, 0), (0, 3600)], ids=["tokens", "commits"])
-def test_nothing_is_set_aside_when_tokens_or_commits_have_no_time(within: tuple[int, int]) -> None:
+def test_nothing_is_reserved_with_short_expiry(within: tuple[int, int]) -> None:
     masters = CountingMasters(*within)
     reserve = made(masters)
     for _ in range(3):

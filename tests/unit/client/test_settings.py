@@ -1,4 +1,4 @@
-"""Do the user's settings survive, stay private, and complain clearly when they are damaged?"""
+"""Tests that settings are saved durably and privately, and that a damaged file gives a clear error."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_unknown_keys_are_kept(tmp_path: Path) -> None:
     assert values["cwd"] == "/b"
 
 
-def test_keys_in_other_letters_and_marks_that_nobody_sees_change_nothing(tmp_path: Path) -> None:
+def test_key_case_and_invisible_characters_are_ignored(tmp_path: Path) -> None:
     path = tmp_path / "metadata.json"
     path.write_text('\ufeff\ufeff{"CWD": "/a", "Replication": 2, "rack": "r1", "RACK": "r2"}', "utf-8")
     settings = Settings.load(path)
@@ -83,14 +83,14 @@ def test_keys_in_other_letters_and_marks_that_nobody_sees_change_nothing(tmp_pat
         ('{"secret_file": ""}', "'secret_file'"),
     ],
 )
-def test_damaged_file_is_an_error_that_says_the_way_out(tmp_path: Path, text: str, word: str) -> None:
+def test_damaged_file_error_suggests_a_fix(tmp_path: Path, text: str, word: str) -> None:
     path = tmp_path / "metadata.json"
     path.write_text(text)
     with pytest.raises(ConfigError) as caught:
         Settings.load(path)
     assert word in caught.value.message
     assert caught.value.message.endswith(f"rm {path}")
-    assert caught.value.message.count(str(path)) == 2  # what is damaged, and what to do: each is said once
+    assert caught.value.message.count(str(path)) == 2  # once in the problem and once in the advice
     assert path.read_text() == text
 
 
@@ -154,7 +154,7 @@ def test_limit_of_masters_is_the_client_s() -> None:
     assert settings_module.MASTERS_MAX == plan.MASTERS_MAX
 
 
-def test_place_of_the_file_can_be_chosen_by_the_environment(tmp_path: Path) -> None:
+def test_environment_overrides_settings_path(tmp_path: Path) -> None:
     assert settings_path({"DFS_SETTINGS": str(tmp_path / "mine.json")}) == tmp_path / "mine.json"
     assert settings_path({}).name == "metadata.json"
     assert settings_path({"DFS_SETTINGS": ""}).is_absolute()

@@ -1,4 +1,4 @@
-"""Is the difference of two trees told completely, with renames seen as renames?"""
+"""Tests of tree comparison, including rename detection."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ def changes(old: Tree, new: Tree) -> list[str]:
     ]
 
 
-def test_nothing_changed_is_nothing_told() -> None:
+def test_identical_trees_have_no_changes() -> None:
     tree: Tree = {"a": (2, 0), "a/f": (3, 3), "g": (4, 9)}
     assert changes(tree, dict(tree)) == []
 
 
-def test_created_deleted_and_modified_are_told_by_path() -> None:
+def test_changes_are_sorted_by_path() -> None:
     old: Tree = {"a": (2, 0), "a/f": (3, 3), "gone": (4, 4), "same": (5, 5)}
     new: Tree = {"a": (2, 0), "a/f": (3, 8), "a/new": (6, 6), "same": (5, 5)}
     assert changes(old, new) == ["modified a/f", "created a/new", "deleted gone"]
 
 
-def test_a_new_directory_stands_for_all_in_it() -> None:
+def test_new_directory_is_one_change() -> None:
     assert changes({}, {"d": (2, 0), "d/f": (3, 3)}) == ["created d"]
 
 
@@ -58,7 +58,7 @@ def test_what_moved_between_directories_is_a_rename() -> None:
     assert changes(old, new) == ["renamed a/f -> b/f"]
 
 
-def test_a_file_in_the_place_of_a_directory_is_both_told() -> None:
+def test_file_replacing_directory_is_delete_and_create() -> None:
     assert changes({"x": (2, 0)}, {"x": (3, 3)}) == ["created x", "deleted x"]
 
 
@@ -90,7 +90,7 @@ def _grown(tree: Tree, rng: Random, first: int, count: int) -> Tree:
 
 
 def _applied(change: Change, files: set[str], new: Tree) -> set[str]:
-    """No tree here has renames, so each change stands for itself."""
+    """These trees have no renames, so each change can be applied independently."""
     assert change.kind is not ChangeKind.RENAMED
     below = {path for path in files if path == change.path or path.startswith(change.path + "/")}
     if change.kind is ChangeKind.DELETED:

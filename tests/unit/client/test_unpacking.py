@@ -1,4 +1,4 @@
-"""Are the runs of a page and the plan of a repack right, whatever lies where?"""
+"""Tests of read runs and repack plans for arbitrary file layouts."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_runs_cover_each_extent_once_in_whole_blocks(seed: int) -> None:
             assert extent.offset + extent.length <= run.end
 
 
-def test_neighbours_share_a_run_and_strangers_do_not() -> None:
+def test_only_nearby_files_share_a_run() -> None:
     lengths = [64 * MIB, 64 * MIB]
     near = [item(str(n), NewExtent(0, n * 4096, 4096)) for n in range(100)]
     (run,) = plan_runs(near, lengths)
@@ -69,8 +69,8 @@ def test_only_small_files_in_one_piece_are_packable() -> None:
     assert not is_packable(LocatedFile("directory", Kind.DIRECTORY, 0, 0, 0, 0, ()))
 
 
-def test_a_silent_server_of_a_later_chunk_keeps_no_file_of_others_from_being_read() -> None:
-    """The sizes let the second file be read after the first one."""
+def test_unresponsive_server_does_not_block_other_files() -> None:
+    """The sizes are chosen so that the second file is read after the first."""
     servers = tuple(ServerInfo(ServerId(name * 16), "", f"{name!r}:1", "", True) for name in (b"a", b"b"))
     chunks = tuple(LocatedChunk(ChunkHandle(name * 16), 32 * MIB, 0, b"", (n,)) for n, name in enumerate((b"1", b"2")))
     first, second = (NewExtent(number, 0, 32 * MIB) for number in range(2))
@@ -87,7 +87,7 @@ def test_a_silent_server_of_a_later_chunk_keeps_no_file_of_others_from_being_rea
     assert found["on the first"] == b"content"
 
 
-def test_a_batch_leaves_silent_servers_alone_not_those_that_are_being_restarted(
+def test_batch_skips_unresponsive_but_not_restarting_servers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now_s, silent, holders = 100.0, UnresponsiveServers(), frozenset({ServerId(b"s" * 16)})

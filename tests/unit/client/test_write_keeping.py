@@ -1,4 +1,4 @@
-"""Does a long put speak for itself until it is over, and is its last word the right one?"""
+"""Tests of upload keepalives and of abandoning an upload."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.support.in_process.chunk_server import soon, wait_until
 SERVER = ServerInfo(ServerId(b"s" * 16), "c1", "10.0.0.1:7421", "r", True)
 
 
-class ListeningMasters:
-    """Stands where dfs.client.rpc.masters.Masters stands: allocates chunks, and hears what is said of puts."""
+class RecordingMasters:
+    """A fake `Masters` that allocates chunks and records keepalive and abandon requests."""
 
     def __init__(self, keep_within_s: float) -> None:
         self.heard: list[Message] = []
-        self.answers: list[Exception] = []  # to the next words
+        self.answers: list[Exception] = []  # errors for the next requests
         self._keep_within_s = keep_within_s
 
     def call(self, message: Message, _reply: type[Message], _deadline: Deadline, **_: bool) -> Message:
@@ -36,19 +36,19 @@ class ListeningMasters:
                 raise self.answers.pop(0)
             return Done()
         chunks = tuple(AllocatedChunk(new_chunk_handle(), b"token", (0,)) for _ in range(message.count))
-        within_s = cast(int, self._keep_within_s)  # a fraction here, so that nobody waits
+        within_s = cast(int, self._keep_within_s)  # a fraction, to keep the test fast
         return AllocateReply(chunks, (SERVER,), 1 << 26, 1, 86_400, 3600, within_s)
 
     def said(self, kind: type[Message]) -> list[Message]:
         return [message for message in self.heard if isinstance(message, kind)]
 
 
-def made(masters: ListeningMasters) -> Allocator:
+def made(masters: RecordingMasters) -> Allocator:
     return Allocator(ChunkReserve(cast(Masters, masters), ServerHealth()), 1, 10.0)
 
 
-def test_a_long_put_is_kept_until_it_ends_and_all_its_chunks_are_of_one_put() -> None:
-    masters = ListeningMasters(0.01)
+def test_long_upload_sends_keepalives_for_all_its_chunks() -> None:
+    masters = RecordingMasters(0.01)
     allocator = made(masters)
     first = allocator.take().handle
     allocator.keep(KEPT_SIZE)
@@ -62,8 +62,8 @@ def test_a_long_put_is_kept_until_it_ends_and_all_its_chunks_are_of_one_put() ->
     assert all(cast(Allocate, request).is_kept for request in asked)
 
 
-def test_a_put_that_fails_says_so_once_even_if_nobody_listens() -> None:
-    masters = ListeningMasters(1000)
+def test_failed_upload_is_abandoned_once_even_without_reply() -> None:
+    masters = RecordingMasters(1000)
     allocator = made(masters)
     first = allocator.take().handle
     allocator.keep(KEPT_SIZE)
@@ -75,8 +75,8 @@ def test_a_put_that_fails_says_so_once_even_if_nobody_listens() -> None:
 @pytest.mark.parametrize(
     ("length", "keep_within_s"), [(KEPT_SIZE - 1, 1000), (KEPT_SIZE, 0)], ids=["small", "old masters"]
 )
-def test_others_start_no_thread_and_say_nothing(length: int, keep_within_s: float) -> None:
-    masters, before = ListeningMasters(keep_within_s), threading.active_count()
+def test_other_uploads_send_no_keepalives(length: int, keep_within_s: float) -> None:
+    masters, before = RecordingMasters(keep_within_s), threading.active_count()
     allocator = made(masters)
     allocator.take()
     allocator.keep(length)
@@ -85,8 +85,8 @@ def test_others_start_no_thread_and_say_nothing(length: int, keep_within_s: floa
     assert len(masters.heard) == 1
 
 
-def test_a_put_that_was_given_up_stores_nothing_more() -> None:
-    masters = ListeningMasters(0.01)
+def test_expired_upload_stores_nothing_more() -> None:
+    masters = RecordingMasters(0.01)
     allocator = made(masters)
     allocator.take()
     masters.answers = [NoQuorum("for a moment"), Conflict("given up", given_up="yes")]
@@ -99,8 +99,8 @@ def test_a_put_that_was_given_up_stores_nothing_more() -> None:
     allocator.end(is_abandoned=True)
 
 
-def test_short_puts_that_wait_for_others_are_kept_by_one_thread_and_given_up_in_silence() -> None:
-    masters, before = ListeningMasters(0.01), threading.active_count()
+def test_deferred_commits_share_keepalive_thread_and_send_no_abandon() -> None:
+    masters, before = RecordingMasters(0.01), threading.active_count()
     reserve = ChunkReserve(cast(Masters, masters), ServerHealth())
     puts = [Allocator(reserve, 1, 10.0) for _ in range(9)]
     words = {KeepWrites(put.take().handle) for put in puts}
@@ -114,6 +114,6 @@ def test_short_puts_that_wait_for_others_are_kept_by_one_thread_and_given_up_in_
     assert not masters.said(AbandonWrites)
 
 
-def test_some_words_may_be_lost() -> None:
+def test_lost_keepalives_are_tolerated() -> None:
     assert 3 * KEEPALIVE_FRACTION < 1
     assert allocation.KEPT_SIZE <= 1 << 26

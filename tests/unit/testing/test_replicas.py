@@ -1,4 +1,4 @@
-"""Does the helper that looks at data directories find exactly the replicas that a store holds?"""
+"""Tests that `stored_in` finds exactly the replicas that a store holds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dfs.chunk.store import FileStore
 from dfs.testing.replicas import put, stored_in
 
 
-def test_a_replica_that_came_again_after_its_deletion_is_found_once(tmp_path: Path) -> None:
+def test_replica_recreated_after_deletion_is_found_once(tmp_path: Path) -> None:
     with contextlib.closing(FileStore([tmp_path], "test", disk_reserve=0, fsync=False, volume_size=1000)) as store:
         first, gone = put(store, b"first" * 100), put(store, b"gone")
         for replica in (first, gone):
