@@ -400,7 +400,7 @@ class Link(Mutation, frozen=True, array_like=True):
     source: str
     target: str
     overwrite: bool = False
-    is_itself: bool = True  # link to a symbolic link at `source`, not to its target
+    is_itself: bool = False  # link to a symbolic link at `source`, not to its target
 
 
 @message(0x021A)

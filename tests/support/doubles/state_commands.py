@@ -41,7 +41,7 @@ SESSIONS = [SessionId(bytes([0xA0 + number]) * 16) for number in range(3)]
 KEEP_MS = 5_000
 
 NAMES = ["a", "b", "ä ", "c\n"]
-BAD_PATHS = ["", "a", "/a//b", "/..", "/a/", "/\0", "/" + "x" * 256]
+BAD_PATHS = ["", "a", "/a//b", "/..", "/a/", "/a\0", "/" + "x" * 256]
 
 
 class Chooser:
@@ -423,9 +423,9 @@ def without_sessions(state: MasterState) -> list[object]:
     """Return the checkpoint rows without sessions. Shared subtrees are expanded: a failed command may unshare them."""
     pieces = [msgspec.msgpack.decode(piece) for piece in state.dump()][1:-1]
     nodes = [row for tag, rows in pieces if tag == 4 for row in rows]
-    nodes += [[*node, rest] for tag, rows in pieces if tag == 15 for node, *rest in rows]
+    nodes += [[*node, rest] for tag, rows in pieces if tag in (15, 20) for node, *rest in rows]
     trees = _nest_rows(nodes)
-    return [*[row for tag, rows in pieces if tag not in (4, 6, 15, 16) for row in rows], trees]
+    return [*[row for tag, rows in pieces if tag not in (4, 6, 15, 16, 20) for row in rows], trees]
 
 
 def _nest_rows(rows: list[list[Any]]) -> list[Any]:

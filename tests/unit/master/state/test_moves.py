@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from dfs.feature_level import LEVEL
+from dfs.feature_level import LEVEL_ATTRIBUTES
 from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state import moves
@@ -101,7 +101,7 @@ def test_file_moved_out_of_deleted_directory_is_not_reported_deleted(monkeypatch
     monkeypatch.setattr(moves, "MOVES_MAX", 1)
     for is_loaded in (False, True):
         tree = Tree(Random(1))
-        tree.state.apply(1_000, RaiseLevel(LEVEL))
+        tree.state.apply(1_000, RaiseLevel(LEVEL_ATTRIBUTES))
         file = seen(tree.inodes(), "/a/b/f")
         before = tree.state.find_files(m.FindFiles((file,))).as_of_us
         tree.apply(m.Rename, "/a/b/f", "/f")
@@ -176,7 +176,7 @@ def test_a_file_that_was_moved_twice_is_found_after_a_load() -> None:
 
 def test_file_is_found_when_symlink_replaces_old_path() -> None:
     tree = Tree(Random(1))
-    tree.state.apply(1_000, RaiseLevel(LEVEL))
+    tree.state.apply(1_000, RaiseLevel(LEVEL_ATTRIBUTES))
     files = tuple(seen(tree.inodes(), path) for path in ("/a/b/c/f", "/d/e/f"))
     tree.apply(m.Rename, "/a/b", "/moved")
     tree.apply(m.MakeDirectory, "/a/b/c", True)
