@@ -97,7 +97,7 @@ def plan_attributes(
         for name in sorted(source.keys() & target.keys()):
             path = child_path(directory, name)
             is_partial = is_part(name) and stat.S_ISREG(source[name].mode)
-            if not is_partial and not rules.leaves_out(path, is_directory=stat.S_ISDIR(source[name].mode)):
+            if not is_partial and not rules.excludes(path, is_directory=stat.S_ISDIR(source[name].mode)):
                 yield path, source[name], target[name]
 
     stack = [(("", *roots), pairs(""))]

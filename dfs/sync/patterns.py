@@ -76,7 +76,7 @@ class Rules:
     def __bool__(self) -> bool:
         return bool(self._matchers)
 
-    def leaves_out(self, path: str, *, is_directory: bool) -> bool:
+    def excludes(self, path: str, *, is_directory: bool) -> bool:
         """Return whether a path, relative to the transfer root, is excluded. The caller checks its ancestors."""
         for expression, is_included, is_directory_only, prefix, directory_suffix in self._matchers:
             if is_directory_only and not is_directory:

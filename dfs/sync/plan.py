@@ -348,7 +348,7 @@ def _included(directory: str, listing: Listing, rules: Rules) -> Listing:
     return {
         name: entry
         for name, entry in listing.items()
-        if not rules.leaves_out(child_path(directory, name), is_directory=entry.type is Type.DIRECTORY)
+        if not rules.excludes(child_path(directory, name), is_directory=entry.type is Type.DIRECTORY)
     }
 
 

@@ -383,6 +383,6 @@ def test_patterns_match_the_same_paths_as_in_rsync(directory: Path, seed: int) -
         expected = {line[1:].rstrip("/") for line in listed.stdout.splitlines() if line.startswith(">")} - {"."}
         rules, included = Rules(typed), {""}
         for path, is_directory in tree.items():
-            if path.rpartition("/")[0] in included and not rules.leaves_out(path, is_directory=is_directory):
+            if path.rpartition("/")[0] in included and not rules.excludes(path, is_directory=is_directory):
                 included.add(path)
         assert included - {""} == expected, options

@@ -79,14 +79,14 @@ def with_own_crc(data: bytes) -> bytes:
 def mount_at(monkeypatch: pytest.MonkeyPatch, path: str, *, responds: bool = True) -> None:
     """Make an ordinary directory look like a mount of the cluster's root."""
 
-    def shows(*_: object) -> bool:
+    def is_mount_of(*_: object) -> bool:
         if not responds:
             raise OSError("Transport endpoint is not connected")
         return True
 
     Path("cluster.ini").write_bytes(DEFAULT_CONFIG.read_bytes())
     monkeypatch.setattr(device, "mounts", lambda: [device.Mount(Path(path).resolve(), "dfs:/", "1", "")])
-    monkeypatch.setattr(cluster_directories, "shows", shows)
+    monkeypatch.setattr(cluster_directories, "is_mount_of", is_mount_of)
 
 
 # --- a download does not remove or replace what an upload skips

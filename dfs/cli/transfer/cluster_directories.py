@@ -36,8 +36,8 @@ class _RulesWithExclusions(Rules):
     def __bool__(self) -> bool:
         return True
 
-    def leaves_out(self, path: str, *, is_directory: bool) -> bool:
-        return path in self._directories or self._user_rules.leaves_out(path, is_directory=is_directory)
+    def excludes(self, path: str, *, is_directory: bool) -> bool:
+        return path in self._directories or self._user_rules.excludes(path, is_directory=is_directory)
 
 
 def _own_mounts(cli: Cli, resolved: Path, *, with_unresponsive: bool = False) -> list[tuple[Path, str]]:
@@ -48,7 +48,9 @@ def _own_mounts(cli: Cli, resolved: Path, *, with_unresponsive: bool = False) ->
     for mount in mounts():
         if resolved.is_relative_to(mount.folder) or mount.folder.is_relative_to(resolved):
             try:
-                is_own = mount.may_belong_to(cli.access()[0].cluster) and shows(cli.client, mount.folder, mount.path)
+                is_own = mount.may_belong_to(cli.access()[0].cluster) and is_mount_of(
+                    cli.client, mount.folder, mount.path
+                )
             except (DfsError, OSError):  # an upload reports the error when it reaches the mount point
                 is_own = with_unresponsive
             if is_own:
@@ -56,7 +58,7 @@ def _own_mounts(cli: Cli, resolved: Path, *, with_unresponsive: bool = False) ->
     return own
 
 
-def shows(client: DfsClient, directory: Path, path: str) -> bool:
+def is_mount_of(client: DfsClient, directory: Path, path: str) -> bool:
     """Return whether a mount belongs to this cluster and not to another one with the same name."""
     with os.scandir(directory) as entries:
         statuses = [(entry.name, entry.stat(follow_symlinks=False)) for entry in islice(entries, COMPARED_MAX)]
@@ -110,7 +112,7 @@ def _check_not_nested(
             if source == target or not paths.is_below(target, source):
                 continue
             above = accumulate(target[len(source) :].strip("/").split("/"), "{}/{}".format)
-            if not any(rules.leaves_out(directory, is_directory=True) for directory in above):
+            if not any(rules.excludes(directory, is_directory=True) for directory in above):
                 raise LocalError(f"{str(local)!r} is {seen!r} in this cluster: {source!r} cannot be copied into itself")
 
 
@@ -141,7 +143,7 @@ def _inside(resolved: Path, directories: Iterable[Path]) -> list[Path]:
     return [directory for directory in directories if directory != resolved and directory.is_relative_to(resolved)]
 
 
-def without_cluster(run: Run, source: Path, target: str, rules: Rules) -> Rules:
+def upload_rules(run: Run, source: Path, target: str, rules: Rules) -> Rules:
     """Return `rules` extended to exclude the cluster's own directories below `source`, and report each.
 
     Raise `LocalError` if `source` is on a mount and contains the target.
@@ -151,9 +153,9 @@ def without_cluster(run: Run, source: Path, target: str, rules: Rules) -> Rules:
     _check_not_nested(own, source, target, rules, is_upload=True)
     mounted, data = _inside(resolved, (directory for directory, _ in own)), _node_directories_below(run.cli, resolved)
     for directory in mounted:
-        run.skip(f"{directory}: the cluster itself, which is mounted there, is not stored")
+        run.skip(f"{directory}: skipped: the cluster is mounted here")
     if data:
-        run.skip(f"{os.path.commonpath(data)}: what the cluster keeps there is not stored")
+        run.skip(f"{os.path.commonpath(data)}: skipped the data and run directories of the nodes")
     excluded = {str(directory.relative_to(resolved)) for directory in (*mounted, *data)}
     run.tally.add(skipped=len(excluded))
     return _RulesWithExclusions(rules, frozenset(excluded)) if excluded else rules

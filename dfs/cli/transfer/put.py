@@ -25,7 +25,7 @@ from dfs.cli.files.trash import grace_text
 from dfs.cli.group import F, json_option, pass_cli, verb
 from dfs.cli.operands import NewNames, TransferPath, same_name
 from dfs.cli.output import size_text
-from dfs.cli.transfer.cluster_directories import without_cluster
+from dfs.cli.transfer.cluster_directories import upload_rules
 from dfs.cli.transfer.filters import PatternVerb, pattern_options
 from dfs.cli.transfer.runner import STREAM, Run, run_transfer
 from dfs.cli.transfer.walk import local_entries, local_size, make_root
@@ -294,7 +294,7 @@ def _exists(target: str) -> TargetExists:
 
 def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier: list[str]) -> None:
     """Store a tree; `earlier`: those that were stored there by the same command."""
-    rules = without_cluster(run, source, target, options.rules)
+    rules = upload_rules(run, source, target, options.rules)
     make_root(run.cli.client, target, parents=options.parents)
     below = replace(options, parents=True, skips_existing=False)  # whole directories are looked at for that
 

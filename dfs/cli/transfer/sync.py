@@ -17,7 +17,7 @@ from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError, report
 from dfs.cli.group import F, json_option, pass_cli, verb
 from dfs.cli.operands import SyncPath
-from dfs.cli.transfer.cluster_directories import download_rules, source_in_target, without_cluster
+from dfs.cli.transfer.cluster_directories import download_rules, source_in_target, upload_rules
 from dfs.cli.transfer.filters import PatternVerb, pattern_options
 from dfs.cli.transfer.runner import run_transfer
 from dfs.cli.transfer.sync_directions import Download, RunOptions, Upload
@@ -94,7 +94,7 @@ def sync_verb(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: bool, 
         _lock(stack, f"{cli.find_config()} {remote} {os.path.realpath(local)}")
         run = stack.enter_context(run_transfer(cli, None, in_parallel=False))
         if is_upload:
-            rules = without_cluster(run, local, remote, rules)
+            rules = upload_rules(run, local, remote, rules)
         else:
             rules, skipped = download_rules(cli, remote, local, rules)
             run.tally.add(skipped=len(skipped))

@@ -70,7 +70,7 @@ def local_entries(run: Run, root: Path, target: str, rules: Rules) -> Iterator[L
         has_files = False
         for entry in entries:
             path, child = Path(entry.path), paths.join(remote, entry.name)
-            if rules and rules.leaves_out(child[top:], is_directory=entry.is_dir(follow_symlinks=False)):
+            if rules and rules.excludes(child[top:], is_directory=entry.is_dir(follow_symlinks=False)):
                 continue
             if entry.is_dir(follow_symlinks=False):
                 below.append((path, child))
@@ -121,7 +121,7 @@ def remote_pages(run: Run, root: str, target: Path, rules: Rules) -> Iterator[tu
         for file in page.files:
             if skipped and file.path.startswith(skipped):
                 continue
-            if rules and rules.leaves_out(file.path, is_directory=file.kind is Kind.DIRECTORY):
+            if rules and rules.excludes(file.path, is_directory=file.kind is Kind.DIRECTORY):
                 skipped = skipped if file.kind is Kind.FILE else f"{file.path}/"
                 continue
             path = paths.join(root, file.path)

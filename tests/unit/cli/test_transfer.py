@@ -613,12 +613,12 @@ def test_the_cluster_is_not_stored_in_itself(
         (tmp_path / name / "x").write_text("x")
     found = [device.Mount(tmp_path / f"me/{folder}", source, "1", "") for folder, source in MOUNTED]
     monkeypatch.setattr(device, "mounts", lambda: found)
-    monkeypatch.setattr(own_folders, "shows", lambda *_: True)
+    monkeypatch.setattr(own_folders, "is_mount_of", lambda *_: True)
     place = "dfs:{}" if verb == "sync" else "{}"
     client.make_directory("/d")
     stored = run(*verb.split(), "me", place.format("/home"))
-    assert "files: the cluster itself" in stored.stderr
-    assert "me/data: what the cluster keeps there is not stored" in stored.stderr
+    assert "files: skipped: the cluster is mounted here" in stored.stderr
+    assert "me/data: skipped the data and run directories of the nodes" in stored.stderr
     assert [path for path, node in client.walk("/home") if node.kind is Kind.FILE] == ["/home/docs/x", "/home/other/x"]
     assert "into itself" in run(*verb.split(), "me/files", place.format("/new")).stderr
     client.make_directory("/backup")
@@ -640,7 +640,7 @@ def test_get_does_not_overwrite_the_cluster(
         client.put(io.BytesIO(b"remote"), f"/{name}", parents=True)
     (tmp_path / "x").symlink_to("me/data/m1/x")
     monkeypatch.setattr(device, "mounts", lambda: [device.Mount(tmp_path / "me/files", "dfs:/", "1", "")])
-    monkeypatch.setattr(own_folders, "shows", lambda *_: True)
+    monkeypatch.setattr(own_folders, "is_mount_of", lambda *_: True)
     restored = run("get", "-r", "-f", "/me", ".")
     assert (restored.exit_code, restored.stderr.count("belongs to the cluster")) == (0, 3)
     assert (tmp_path / "me/docs/x").read_text() == "remote"
@@ -687,13 +687,13 @@ def test_who_may_not_look_at_the_data_of_the_cluster_can_store_trees(
 
 def test_a_mounted_cluster_is_known_by_its_files_not_by_its_name(client: MemoryClient, tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
-    assert own_folders.shows(cast(DfsClient, client), tmp_path / "empty", "/")
+    assert own_folders.is_mount_of(cast(DfsClient, client), tmp_path / "empty", "/")
     client.make_directory("/empty")
-    assert not own_folders.shows(cast(DfsClient, client), tmp_path, "/")
+    assert not own_folders.is_mount_of(cast(DfsClient, client), tmp_path, "/")
     facts, listed = (tmp_path / "empty").stat(), next(client.list("/"))
     same = structs.replace(listed, inode=facts.st_ino, mtime_us=facts.st_mtime_ns // 1000)
     others = SimpleNamespace(list=lambda _path: iter([same, structs.replace(listed, path="just made")]))
-    assert own_folders.shows(cast(DfsClient, others), tmp_path, "/")
+    assert own_folders.is_mount_of(cast(DfsClient, others), tmp_path, "/")
 
 
 def test_two_names_of_a_shell_pattern_are_not_a_source_and_its_new_name(

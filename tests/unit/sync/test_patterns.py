@@ -51,19 +51,19 @@ PATTERNS = [
 
 @pytest.mark.parametrize(("pattern", "path", "is_directory", "is_excluded"), PATTERNS)
 def test_pattern_matches_as_in_rsync(pattern: str, path: str, is_directory: bool, is_excluded: bool) -> None:
-    assert Rules([Rule(pattern, False)]).leaves_out(path, is_directory=is_directory) is is_excluded
+    assert Rules([Rule(pattern, False)]).excludes(path, is_directory=is_directory) is is_excluded
 
 
 def test_the_first_rule_that_matches_decides() -> None:
     rules = Rules([Rule("*/", True), Rule("*.jpg", True), Rule("*", False)])
-    assert not rules.leaves_out("a/b", is_directory=True)
-    assert not rules.leaves_out("a/b.jpg", is_directory=False)
-    assert rules.leaves_out("a/b.txt", is_directory=False)
+    assert not rules.excludes("a/b", is_directory=True)
+    assert not rules.excludes("a/b.jpg", is_directory=False)
+    assert rules.excludes("a/b.txt", is_directory=False)
 
 
 def test_exclamation_mark_clears_earlier_rules() -> None:
     rules = Rules([Rule("a", False), Rule("!", False), Rule("b", False), Rule("- !", False)])
-    assert [name for name in "ab!" if rules.leaves_out(name, is_directory=False)] == ["b", "!"]
+    assert [name for name in "ab!" if rules.excludes(name, is_directory=False)] == ["b", "!"]
 
 
 @pytest.mark.parametrize("pattern", ["/", "- ", "[[:digits:]]"])

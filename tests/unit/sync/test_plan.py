@@ -219,6 +219,6 @@ def test_plan_never_touches_excluded_paths(source: Tree, target: Tree, typed: li
     for step in plan_tree(partial(listing, source), partial(listing, target), plan_options):
         names = step.path.split("/")
         for depth in range(1, len(names)):
-            assert not rules.leaves_out("/".join(names[:depth]), is_directory=True)
+            assert not rules.excludes("/".join(names[:depth]), is_directory=True)
         kind = step.old.type if step.old else step.entry.type
-        assert not rules.leaves_out(step.path, is_directory=kind is Type.DIRECTORY)
+        assert not rules.excludes(step.path, is_directory=kind is Type.DIRECTORY)
