@@ -274,7 +274,7 @@ def test_the_port_hands_nothing_over(door: Door) -> None:
     handle = put(door.server.store, os.urandom(300_000)).handle
     with Channel.connect(door.server.address, KEY, soon()) as channel:
         channel.send(OpenReplica(handle, token(handle, Rights.READ)), soon())
-        with pytest.raises(DfsError, match="does not answer"):
+        with pytest.raises(DfsError, match="does not accept"):
             expect(channel.receive(soon()).message, OpenReplicaReply)
 
 

@@ -91,7 +91,7 @@ def test_refusing_server_is_excluded(
     servers[full].free = 0
     with pytest.raises(ChunkNotWritten) as failure:
         store(writer, target_on(servers), bytes(size))
-    assert "no disk of this chunk server has room" in failure.value.error.message
+    assert "no disk of this chunk server has free space" in failure.value.error.message
     assert failure.value.error.retry is Retry.OTHER
     assert [server.address for server in failure.value.failed] == [servers[full].address]
     others = [server for server in servers if server is not servers[full]]

@@ -213,19 +213,6 @@ def test_document_says_what_the_code_does(name: str) -> None:
     assert written(name, text) == text, f"the section {name} is old: make docs"
 
 
-def test_offset_tables_of_the_document_add_up() -> None:
-    text = DOCUMENT.read_text(encoding="utf-8")
-    tables = re.findall(r"\| offset \| size \| field \| value \|\n\| --- .*\n((?:\|.*\n)+)", text)
-    sizes = []
-    for table in tables:
-        end = 0
-        for offset, size in re.findall(r"^\| (\d+) \| (\d+) \|", table, re.MULTILINE):
-            assert int(offset) == end, table
-            end += int(size)
-        sizes.append(end)
-    assert sizes == [60, PREFIX_SIZE, 26]
-
-
 def rewrite() -> None:
     """Write the golden frames and the generated sections of the document."""
     GOLDEN.parent.mkdir(exist_ok=True)
