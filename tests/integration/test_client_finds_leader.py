@@ -232,7 +232,7 @@ def test_no_leader_until_the_deadline_tells_who_said_what_and_how_many_are_neede
     gone = cluster.dead_address()
     with pytest.raises(NoQuorum) as caught:
         ping(cluster.masters(alone.address, gone, cluster.dead_address()), timeout_s=SHORT_S)
-    for words in ("no quorum", f"{alone.address}: has no leader", f"{gone}: nobody listens", "2 of 3 run"):
+    for words in ("no quorum", f"{alone.address}: has no leader", f"{gone}: nobody listens", "2 of 3 are running"):
         assert words in caught.value.message
     assert len(caught.value.message) <= 250
 
@@ -365,7 +365,7 @@ def test_an_unknown_outcome_is_asked_for_again_under_the_same_id(cluster: Cluste
 
 def test_a_change_that_never_got_an_answer_may_have_happened(cluster: Cluster) -> None:
     master = cluster.start(lambda _: None)
-    with pytest.raises(DeadlineExceeded, match="may have happened") as caught:
+    with pytest.raises(DeadlineExceeded, match="may or may not have been applied") as caught:
         make(cluster.masters(master.address), timeout_s=SHORT_S)
     assert caught.value.may_have_happened
     assert master.address in caught.value.message

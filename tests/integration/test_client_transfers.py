@@ -525,7 +525,7 @@ def test_a_read_whose_file_is_replaced_fails_rather_than_mixes(
         reading = client.read("/file")
         got = [bytes(next(reading))]
         other.put(io.BytesIO(b"new"), "/file", overwrite=True)
-        with pytest.raises(Conflict, match="changed by somebody"):
+        with pytest.raises(Conflict, match="changed while it was read"):
             got.extend(bytes(piece) for piece in reading)
         assert old.startswith(b"".join(got))
 

@@ -233,7 +233,7 @@ def test_of_many_files_each_fails_by_itself(client: DfsClient) -> None:
     ]
     with pytest.raises(NotFound):
         client.get_many(names)
-    with pytest.raises(InvalidArgument, match="put a stream by itself"):
+    with pytest.raises(InvalidArgument, match="use put for a stream"):
         client.put_many({"/each/stream": io.BytesIO()})
 
 

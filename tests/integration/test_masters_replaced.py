@@ -152,7 +152,7 @@ def test_admin_verbs_show_the_masters_and_hand_the_leadership_over(cluster: Clus
     check_whole(cluster, paths)
     unknown = cluster.run_cli("admin", "transfer-leader", "m9")
     assert unknown.returncode == 1
-    assert b"no master 'm9' answers; those that do: m1, m2, m3" in unknown.stderr
+    assert b"master 'm9' is unknown or unreachable; reachable masters: m1, m2, m3" in unknown.stderr
     cluster.kill(old)
     table = cluster.run_cli("admin", "masters")
     assert table.returncode == 1

@@ -237,7 +237,7 @@ def test_misuse_is_told_in_words(shared: MemoryCluster, content: bytes) -> None:
             for wrong in [(-1, 5), (5, -1)]:
                 with pytest.raises(InvalidArgument, match="negative"):
                     file.read_at(*wrong)
-            with pytest.raises(InvalidArgument, match="position"):
+            with pytest.raises(InvalidArgument, match="invalid seek"):
                 file.seek(-1)
             with pytest.raises(io.UnsupportedOperation):
                 file.write(b"x")

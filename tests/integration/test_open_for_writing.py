@@ -308,7 +308,7 @@ def test_files_of_a_transaction_appear_together_or_not_at_all(client: DfsClient)
     with pytest.raises(ZeroDivisionError), client.transaction() as together, together.open("/d/new") as file:
         write_and_fail(file, b"1")
     assert not client.exists("/d/new")
-    with pytest.raises(InvalidArgument, match="whole ones anew"):
+    with pytest.raises(InvalidArgument, match="can only create"):
         client.transaction().open("/d/1", "a")
 
 
@@ -399,7 +399,7 @@ def test_a_file_is_committed_once_and_never_after_it_was_discarded(client: DfsCl
         file.write(bytes(size))
         file.close()
         getattr(file, ends)()
-        with pytest.raises(InvalidArgument, match="'/once' was stored or discarded"):
+        with pytest.raises(InvalidArgument, match="'/once' was already committed or discarded"):
             file.commit()
         assert content(client, "/once") == (b"old" if ends == "discard" else bytes(size))
 
@@ -427,7 +427,7 @@ def test_a_version_is_a_condition_of_every_change(client: DfsClient) -> None:
 
 def test_a_cluster_whose_upgrade_is_not_finished_says_what_it_cannot_do(early: DfsClient) -> None:
     version = early.put(b"1", "/early").version
-    with pytest.raises(Unsupported, match="finish its upgrade"):
+    with pytest.raises(Unsupported, match="feature level is too low"):
         early.delete("/early", version=version)
     assert early.exists("/early")
     with pytest.raises(Unsupported, match="finish the upgrade"), early.transaction() as together:

@@ -30,6 +30,6 @@ def test_a_read_whose_time_is_over_blames_no_master(tmp_path: Path) -> None:
 
 def test_a_call_without_time_does_not_say_that_masters_cannot_be_reached() -> None:
     pool = ChannelPool(ClusterKey.from_secret(b"0" * 64, "test"))
-    with pytest.raises(DeadlineExceeded, match="no time was left"):
+    with pytest.raises(DeadlineExceeded, match="timed out before contacting"):
         Masters("test", ("127.0.0.1:1",), pool).call(Stat("/"), StatReply, Deadline(0.0))
     pool.close()

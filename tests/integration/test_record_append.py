@@ -402,7 +402,7 @@ def test_a_record_in_doubt_never_reaches_another_file(
         raise ConnectionFailed("the answer was lost")
 
     monkeypatch.setattr(Appender, "_attempt", losing)
-    with pytest.raises(Conflict, match=r"was replaced.*may be in the file or not") as refusal:
+    with pytest.raises(Conflict, match=r"was replaced.*may or may not be in the file") as refusal:
         client.append_record("/log", b"once")
     assert refusal.value.may_have_happened
     assert (content(client, "/log.1"), content(client)) == (b"once", b"of the new file")

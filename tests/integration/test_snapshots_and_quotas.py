@@ -172,7 +172,7 @@ def test_a_merge_gives_way_to_whoever_changes_the_file(client: DfsClient, monkey
         return plan(*arguments)  # type: ignore[arg-type]
 
     monkeypatch.setattr(repacking, "plan_merges", plan_then_change)
-    with pytest.raises(Conflict, match="merge it again"):
+    with pytest.raises(Conflict, match="its extents were merged"):
         client.compact("/range/race")
     assert fetched(client, "/range/race") == b"ONEtwothree"
 

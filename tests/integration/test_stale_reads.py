@@ -66,6 +66,6 @@ def test_old_reads_are_never_older_than_they_may_be(cluster: ClusterUnderTest) -
 def test_an_age_that_cannot_be_is_refused(tmp_path: Path) -> None:
     cluster = ClusterUnderTest(tmp_path)  # nothing of it has to run
     for wrong in (-1.0, 1e9):
-        with pytest.raises(InvalidArgument, match="cannot be allowed"):
+        with pytest.raises(InvalidArgument, match="allowed staleness"):
             cluster.client(stale_s=wrong)
     assert cluster.run_cli("ls", "--stale", "-1", "/").returncode == 2

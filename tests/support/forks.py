@@ -25,7 +25,7 @@ def is_refused_in_a_child(uses: Sequence[Use], ends: Sequence[Use], *, wait_s: f
                 try:
                     use()
                 except DfsError as error:
-                    told.append("make a new one in each process" in str(error))
+                    told.append("create a new one in each process" in str(error))
             for end in ends:
                 end()
         finally:

@@ -21,7 +21,7 @@ def test_fake_clock_moves_both_times_and_never_back() -> None:
     clock = FakeClock(monotonic_s=10, wall_ms=1000)
     clock.advance(2.5)
     assert (clock.monotonic(), clock.wall_ms()) == (12.5, 3500)
-    with pytest.raises(ValueError, match="does not go back"):
+    with pytest.raises(ValueError, match="cannot go backward"):
         clock.advance(-1)
 
 

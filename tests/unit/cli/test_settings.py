@@ -73,7 +73,7 @@ def test_without_a_cluster_the_error_says_how_to_get_one(run: Run) -> None:
     assert result.exit_code == 6
     assert "start one on this machine with `dfs up`, or name one with --config" in result.stderr
     run("config", "cluster", "half")
-    assert "belong together" in run("ls", connected=False).stderr
+    assert "must be set together" in run("ls", connected=False).stderr
 
 
 def test_who_reaches_nobody_hears_of_the_cluster_that_this_machine_has(run: Run, tmp_path: Path) -> None:
