@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
+from types import FrameType
 from typing import Any, ClassVar, Final, cast
 
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
@@ -282,24 +283,10 @@ class DfsFileSystem(AbstractFileSystem):
             )
         skips_trash = not (self.trash if trash is None else trash)
         names = self._normalize_all(path)
-        caller = sys._getframe().f_back
-        if caller is None or caller.f_globals.get("__name__") not in LITERAL_CALLERS:
-            names = [match for name in names for match in self._matches_to_remove(name)]
+        if not _passes_literal_names(sys._getframe().f_back, recursive=recursive):
+            names = [match for name in names for match in self._matches(name)]
         for name in dict.fromkeys(names):
             self.client.delete(name, recursive=recursive, skip_trash=skips_trash)
-
-    def _matches_to_remove(self, path: str) -> list[str]:
-        """Return `_matches`, except that brackets alone never select a directory.
-
-        Libraries such as zarr remove a directory before they create it, and names such as `depth[m]` are common.
-        """
-        matches = self._matches(path)
-        if matches != [path] and not {"*", "?"} & set(path) and any(map(self.isdir, matches)):
-            raise NotFound(
-                f"{path!r} does not exist; to remove the directories that match it as a pattern, "
-                "pass the result of `glob` to `rm`"
-            ).about(path)
-        return matches
 
     def _matches(self, path: str) -> list[str]:
         """Expand a path, and omit matches inside a matched directory: they are moved or removed with it."""
@@ -655,3 +642,13 @@ def _ancestors(names: Iterable[str]) -> set[str]:
         found |= directories
         directories = {paths.parent(directory) for directory in directories} - found
     return found
+
+
+def _passes_literal_names(caller: FrameType | None, *, recursive: bool) -> bool:
+    """Whether the caller of `rm` is a library that passes keys, which may contain `*`, `?` or `[`, and never patterns.
+
+    zarr removes an array's directory before it creates it, so a pattern would delete other arrays. It calls through
+    fsspec's async wrapper, which leaves only a thread pool's worker on the stack.
+    """
+    module = None if caller is None else caller.f_globals.get("__name__")
+    return module in LITERAL_CALLERS or (recursive and module == "concurrent.futures.thread" and "zarr" in sys.modules)

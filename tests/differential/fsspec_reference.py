@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import glob
 import os
-import re
 from pathlib import Path
 from typing import Any
 
@@ -55,12 +54,7 @@ class Reference(LocalFileSystem):
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         if maxdepth is not None and intended("fsspec-rm-maxdepth"):
             raise ValueError(maxdepth)
-        names = []
-        for one in as_list(path):
-            matches = self.matches(one)
-            if self.pattern(one) and not re.search(r"[*?]", one) and any(map(self.isdir, matches)):
-                raise FileNotFoundError(one)
-            names += matches
+        names = [match for one in as_list(path) for match in self.matches(one)]
         try:
             super().rm(list(dict.fromkeys(names)), recursive)
         except ValueError as error:

@@ -601,8 +601,6 @@ def test_a_recursive_pattern_removes_nested_matches(fs: DfsFileSystem) -> None:
 def test_removing_a_missing_name_with_brackets_spares_similar_names(fs: DfsFileSystem) -> None:
     files = {"/brackets/depthm/0": b"1", "/brackets/key1": b"2"}
     fs.pipe(files)
-    with pytest.raises(FileNotFoundError, match="glob"):
-        fs.rm("/brackets/depth[m]", recursive=True)
     fs.mkdir("/brackets/depth[m]")
     for path in ("/brackets/depth[m]/0", "/brackets/depth[m]/*"):
         with pytest.raises(FileNotFoundError):
@@ -611,6 +609,12 @@ def test_removing_a_missing_name_with_brackets_spares_similar_names(fs: DfsFileS
         with pytest.raises(KeyError):
             del fs.get_mapper("/brackets")[key]
     assert fs.cat([*files]) == files
+
+
+def test_rm_expands_brackets_to_directories(fs: DfsFileSystem) -> None:
+    fs.pipe({f"/years/202{digit}/part": b"1" for digit in range(3)})
+    fs.rm("/years/202[01]", recursive=True)
+    assert fs.find("/years") == ["/years/2022/part"]
 
 
 def test_reads_and_copies_prefer_an_existing_name_to_a_pattern(fs: DfsFileSystem, tmp_path: Path) -> None:

@@ -127,7 +127,8 @@ def zarr_array(root: str, options: Options) -> object:
 def zarr_name_with_brackets(root: str, options: Options) -> object:
     group = zarr.open_group(f"{root}/group", mode="w", storage_options=options or None)
     group.create_array("depthm", data=np.arange(5))
-    group.create_array("depth[m]", shape=(5,), dtype="i8", overwrite=True)[:] = 0  # deletes the chunk
+    for name in ("depth[m]", "depth?", "dep*"):
+        group.create_array(name, shape=(5,), dtype="i8", overwrite=True)[:] = 0  # deletes the chunk
     return group["depthm"][:].tolist(), paths_below(root, options)
 
 
