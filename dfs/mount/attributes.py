@@ -49,8 +49,9 @@ class AttributeRequests:
         if wanted.valid & (_OWNED | _TIMES):
             self._files.set_attributes(node, self._new(header, node, wanted))
         if not wanted.valid and header.uid in (0, self._names.current(node).uid):
-            # chown(-1, -1). The kernel sends the same request before any user's write, so it cannot be refused.
-            self._files.drop_privileges(header, node)
+            # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
+            # keep the bits that the write keeps.
+            self._files.drop_privileges(header, node, unless_capable=True)
         if wanted.valid & k.SET_ATIME:
             node.atime_ns = time.time_ns() if wanted.valid & k.SET_ATIME_NOW else wanted.atime_ns
         return (self._names.told(node),)

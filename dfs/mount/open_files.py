@@ -621,6 +621,8 @@ class OpenFiles:
                 self._nodes.change(file.node, status, asked_s)
         elif offset + length > size:
             file.content.truncate(offset + length)
+        else:
+            self.set_attributes(file.node, NewAttributes(mtime_us=time.time_ns() // 1000))
         return ()
 
     def _copy(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:

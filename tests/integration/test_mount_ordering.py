@@ -23,6 +23,7 @@ from dfs.client import DfsClient
 from dfs.mount import protocol as k
 from dfs.mount.appenders import EXTENTS_MIN
 from dfs.mount.content import CAPABILITY, COMMIT_AFTER_S
+from dfs.net.parts import NewAttributes
 from tests.integration.test_mount_requests import CHUNK, HEADER, Machine
 from tests.integration.test_mount_successor import Server
 from tests.support.in_process.cluster import MemoryCluster
@@ -321,13 +322,15 @@ def test_a_data_change_clears_set_id_bits(
     assert stat.S_IMODE(here.client.look(f"/{name}").mode) == mode_in(here, node) == after
 
 
-@pytest.mark.parametrize(("uid", "after"), [(0, 0o755), (65534, 0o6755)])
-def test_a_chown_without_ids_clears_set_id_bits_for_the_owner_only(
+@pytest.mark.parametrize(("uid", "after"), [(65534, 0o755), (65533, 0o6755), (0, 0o6755)])
+def test_a_chown_without_ids_clears_set_id_bits_for_an_unprivileged_owner_only(
     here: Machine, name: str, uid: int, after: int
 ) -> None:
+    """The kernel sends the same request when root writes to a file with a capability, which keeps the bits."""
     node = here.put(name, OLD)
+    here.client.set_attributes(f"/{name}", NewAttributes(uid=65534))
     here.ask(setattr_(k.SET_MODE, mode=0o6755), node)
-    ask_as(here, HEADER._replace(uid=uid), setattr_(0), node)
+    ask_as(here, NOBODY._replace(uid=uid), setattr_(0), node)
     assert mode_in(here, node) == after
 
 
@@ -337,6 +340,15 @@ def test_an_acl_set_by_a_non_member_clears_setgid(here: Machine, name: str, gid:
     here.ask(setattr_(k.SET_MODE, mode=0o2755), node)
     ask_as(here, NOBODY._replace(gid=gid), k.SetXattr(acl.ACCESS, acl_of(0o750, is_extended=True), 0), node)
     assert mode_in(here, node) == after
+
+
+def test_fallocate_within_the_size_updates_the_mtime(here: Machine, name: str) -> None:
+    node = here.put(name, OLD)
+    here.client.set_attributes(f"/{name}", NewAttributes(mtime_us=1))
+    handle = here.open(node, os.O_WRONLY)
+    here.ask(k.Allocate(handle, 0, 1, 0), node)
+    here.close(handle)
+    assert here.client.look(f"/{name}").mtime_us > 1
 
 
 def test_a_direct_write_removes_file_capabilities(here: Machine, name: str) -> None:
