@@ -22,7 +22,7 @@ from bench.figures import Key
 from bench.rounds import Measure, Site
 from bench.targets import Where, clients_of
 from dfs.cli.group import cli
-from dfs.cli.registry import VERBS
+from dfs.cli.registry import COMMANDS
 from dfs.errors import DfsError
 from dfs.testing.cluster import ClusterUnderTest
 
@@ -54,8 +54,8 @@ def write_tree(root: Path, count: int, size: int = SIZE) -> None:
 
 def load_verbs() -> None:
     """Import what the command imports late, so that it is not within what is timed."""
-    for verb in ("put", "get", "sync"):
-        importlib.import_module(VERBS[verb].module)
+    for command in ("put", "get", "sync"):
+        importlib.import_module(COMMANDS[command].module)
 
 
 class _Trees:

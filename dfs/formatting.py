@@ -1,22 +1,56 @@
-"""Format counts, sizes and names for messages."""
+"""Format counts, sizes, durations and names for messages."""
 
 from __future__ import annotations
 
 import shlex
 
+_BINARY_UNITS = "KMGTPE"
+
 
 def count_text(count: int, noun: str, plural: str = "") -> str:
-    """Return `1 file`, `2 files`, `2 directories`; with a verb in both forms `1 is needed`, `2 are needed`."""
+    """Format a count with its noun, as in `1 file` or `2 files`; `plural` defaults to the noun plus an s."""
     return f"{count} {noun if count == 1 else plural or noun + 's'}"
 
 
 def size_text(size: float) -> str:
-    """Return a size for a sentence: 17 B, 45.3 MiB."""
+    """Format a size for use in a sentence: 17 B, 45.3 MiB."""
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if size < 1024 or unit == "TiB":
             break
         size /= 1024
     return f"{size:.0f} B" if unit == "B" else f"{size:.1f} {unit}"
+
+
+def human_size(size: int) -> str:
+    """Format a size as `ls -h` does, in powers of 1024 and rounded up: 1023, 1.5K, 12M."""
+    scale, unit = 1, ""
+    for candidate in _BINARY_UNITS:
+        if size < scale * 1024:
+            break
+        scale, unit = scale * 1024, candidate
+    if not unit:
+        return str(size)
+    tenths = -(-size * 10 // scale)
+    if tenths < 100:
+        return f"{tenths // 10}.{tenths % 10}{unit}"
+    whole = -(-size // scale)
+    if whole == 1024 and unit != _BINARY_UNITS[-1]:
+        return f"1.0{_BINARY_UNITS[_BINARY_UNITS.index(unit) + 1]}"
+    return f"{whole}{unit}"
+
+
+def duration_text(seconds: float) -> str:
+    """Format a duration compactly: 0.4s, 12s, 3m05s, 2h07m, 5d03h."""
+    if seconds < 10:
+        return f"{seconds:.1f}s"
+    whole = int(seconds)
+    if whole < 60:
+        return f"{whole}s"
+    if whole < 3600:
+        return f"{whole // 60}m{whole % 60:02d}s"
+    if whole < 86400:
+        return f"{whole // 3600}h{whole % 3600 // 60:02d}m"
+    return f"{whole // 86400}d{whole % 86400 // 3600:02d}h"
 
 
 def shell_quote(name: str) -> str:

@@ -1,1 +1,1 @@
-"""The command line: one file per noun, thin over `dfs.client.DfsClient`; no rule of the file system lives here."""
+"""The `dfs` command line: a thin layer over `dfs.client.DfsClient`, with no file system logic of its own."""

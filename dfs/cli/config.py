@@ -1,4 +1,4 @@
-"""The verb `config`: the user's settings, where each value comes from, and changing them."""
+"""The `config` command: show and change the user's settings."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.client.rpc.cluster_search import system_config
 from dfs.client.settings import Settings
 from dfs.config import BOOLEANS, NAME, split_address
@@ -19,15 +19,15 @@ from dfs.errors import ConfigError
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-EXPLAINED: Final = {
+DESCRIPTIONS: Final = {
     "cwd": "the remote current directory",
-    "config": "the cluster.ini used when --config, DFS_CONFIG and ./cluster.ini are absent",
-    "masters": "addresses host:port, comma separated; with cluster and secret_file instead of config",
+    "config": "the cluster.ini to use if --config, DFS_CONFIG and ./cluster.ini are absent",
+    "masters": "comma-separated host:port list; with cluster and secret_file, replaces config",
     "cluster": "the name of the cluster",
-    "secret_file": "the file with the cluster's secret",
-    "replication": "replicas of new files, 0 for the cluster's default",
-    "timeout_s": "seconds that one call may take",
-    "local_reads": "yes or no: read through open files of chunk servers on this machine",
+    "secret_file": "the file that contains the cluster's secret",
+    "replication": "replication factor of new files; 0 for the cluster's default",
+    "timeout_s": "request timeout in seconds",
+    "local_reads": "yes or no: read chunk files directly from chunk servers on this machine",
     "hedged_reads": "yes or no: ask a second replica when the first is slow",
     "rack": "the rack of this machine; replicas in it are read first",
     "output": "text or json",
@@ -35,10 +35,10 @@ EXPLAINED: Final = {
 HELP: Final = """\
 Show your settings, show one KEY, or set KEY to VALUE.
 
-They live in metadata.json of your configuration folder (DFS_SETTINGS names another file).
+Settings are stored in metadata.json in your configuration directory, or in the file named by DFS_SETTINGS.
 
 \b
-""" + "\n".join(f"{key:<12} {text}" for key, text in EXPLAINED.items())
+""" + "\n".join(f"{key:<12} {text}" for key, text in DESCRIPTIONS.items())
 
 
 class _Key(click.ParamType):  # type: ignore[type-arg]
@@ -46,31 +46,31 @@ class _Key(click.ParamType):  # type: ignore[type-arg]
 
     def convert(self, value: Any, _param: click.Parameter | None, ctx: click.Context | None) -> str:
         if ctx is not None and ctx.params.get("unset"):
-            raise click.UsageError("--unset KEY stands alone")
-        if value not in EXPLAINED:
-            raise click.UsageError(f"there is no setting {value!r}; there are {', '.join(EXPLAINED)}")
+            raise click.UsageError("--unset KEY takes no other arguments")
+        if value not in DESCRIPTIONS:
+            raise click.UsageError(f"unknown setting {value!r}; valid settings: {', '.join(DESCRIPTIONS)}")
         return str(value)
 
     def shell_complete(self, _ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem
 
-        return [CompletionItem(key, help=text) for key, text in EXPLAINED.items() if key.startswith(incomplete)]
+        return [CompletionItem(key, help=text) for key, text in DESCRIPTIONS.items() if key.startswith(incomplete)]
 
 
-@verb("config", help=HELP)
+@command("config", help=HELP)
 @click.argument("key", required=False, type=_Key())
 @click.argument("value", required=False)
-@click.option("--unset", metavar="KEY", type=_Key(), help="Forget a setting: its default holds again.")
+@click.option("--unset", metavar="KEY", type=_Key(), help="Reset KEY to its default.")
 @json_option
 @pass_cli
-def config_verb(cli: Cli, key: str | None, value: str | None, unset: str | None, as_json: bool) -> None:
+def config_command(cli: Cli, key: str | None, value: str | None, unset: str | None, as_json: bool) -> None:
     if unset is not None:
         if key is not None:
-            raise click.UsageError("--unset KEY stands alone")
+            raise click.UsageError("--unset KEY takes no other arguments")
         setattr(cli.settings, unset, _default(unset))
         cli.save_settings()
     elif key is None or (value is None and as_json):
-        _show(cli, list(EXPLAINED) if key is None else [key], as_json)
+        _show(cli, list(DESCRIPTIONS) if key is None else [key], as_json)
     elif value is None:
         output.line(_text(getattr(cli.settings, key)))
     else:
@@ -83,12 +83,12 @@ def config_verb(cli: Cli, key: str | None, value: str | None, unset: str | None,
 
 
 def _parsed(key: str, value: str) -> Any:
-    """Return the typed value; `Settings.check` judges it."""
+    """Convert `value` to the setting's type; `Settings.check` validates it afterwards."""
     match key:
         case "masters":
             addresses = tuple(part.strip() for part in value.split(",") if part.strip())
             for address in addresses:
-                split_address(address)  # raises where it is none
+                split_address(address)  # raises if the address is invalid
             return addresses
         case "cluster" if not NAME.fullmatch(value):
             raise ConfigError("the setting 'cluster' must be the name of a cluster")
@@ -128,7 +128,7 @@ def _show(cli: Cli, keys: list[str], as_json: bool) -> None:
 
 
 def _overrides(cli: Cli) -> dict[str, tuple[Any, str]]:
-    """Return the values that this command line or its surroundings put over the settings."""
+    """Return the (value, source) of each setting overridden by an option, the environment or a cluster.ini file."""
     found: dict[str, tuple[Any, str]] = {}
     path = cli.find_config()
     if cli.config is not None:

@@ -1,4 +1,4 @@
-"""What one run of the command line knows: its options, the user's settings, and the one way to the cluster."""
+"""The state of one CLI invocation: global options, the user's settings and the client."""
 
 from __future__ import annotations
 
@@ -23,39 +23,39 @@ _ADDRESS: Final = re.compile("dfs:(?=/)(//)?|(hdfs|viewfs|webhdfs)://[^/]*")
 
 
 def without_address(typed: str) -> str:
-    """Return the path in `dfs:/path`, `dfs:///path`, `hdfs://host/path`, and what is no address as it is."""
+    """Strip the scheme and host from `dfs:/path`, `dfs:///path` or `hdfs://host/path`; leave other text unchanged."""
     match = _ADDRESS.match(typed)
     return f"/{typed[match.end() :].lstrip('/')}" if match else typed
 
 
 def default_config() -> Path:
-    """Return the cluster.ini that `dfs up` writes when there is no other; raise `ConfigError` without a home."""
+    """Return the path of the default cluster.ini of `dfs up`; raise `ConfigError` without a home directory."""
     import platformdirs
 
     try:
         return Path(platformdirs.user_data_dir("dfs")) / "cluster.ini"
-    except RuntimeError:  # no HOME, and a user that this machine does not know
-        raise ConfigError(f"there is no home folder for a default cluster.ini; {how_to_begin()}") from None
+    except RuntimeError:  # HOME is unset and the user has no passwd entry
+        raise ConfigError(f"there is no home directory for a default cluster.ini; {new_cluster_hint()}") from None
 
 
-def how_to_begin() -> str:
-    """Return how to get a cluster where `dfs up` writes no cluster.ini by itself."""
+def new_cluster_hint() -> str:
+    """Return a hint on creating a cluster when `dfs up` cannot write the default cluster.ini."""
     from dfs.config import DEFAULT_CONFIG
 
     command = f"cp {shell_quote(str(DEFAULT_CONFIG))} cluster.ini && dfs up"
-    return f"for a cluster of your own, in a folder that you can write: {command}"
+    return f"to create your own cluster, run this in a writable directory: {command}"
 
 
 class Cli:
-    """The state of one command line: filled by the global options, used by every verb."""
+    """The context of one invocation: set by the global options and passed to every command."""
 
     def __init__(self, *, environ: Mapping[str, str] | None = None, client: DfsClient | None = None) -> None:
         self.environ: Mapping[str, str] = os.environ if environ is None else environ
         self.config: str | None = None
         self.timeout_s: float | None = None
         self.debug = False
-        self.stale_s = 0.0  # how old what this verb reads may be
-        self.verb = ""
+        self.stale_s = 0.0  # maximum age of the metadata that this command accepts
+        self.command = ""
         self._client = client
         self._is_own_client = client is None
 
@@ -75,42 +75,42 @@ class Cli:
         self.settings.save(self.settings_path)
 
     def resolve(self, typed: str) -> str:
-        """Return the stored path of what was typed, taken from the remote current directory."""
+        """Return the absolute cluster path of an argument, resolved against the remote current directory."""
         typed = without_address(typed)
         return paths.normalise(typed, "/" if typed.startswith("/") else self.settings.cwd)
 
     def wants_json(self, flag: bool) -> bool:
-        """Return whether to print JSON: asked for by `--json`, or the user's setting `output`."""
+        """Return whether to print JSON, as requested by `--json` or the `output` setting."""
         return flag or self.settings.output == "json"
 
     def failures(self, say: Callable[[str], None] | None = None) -> Failures:
-        return Failures(self.verb, debug=self.debug, say=say)
+        return Failures(self.command, debug=self.debug, say=say)
 
     def find_config(self) -> Path | None:
-        """Return the cluster.ini to use; `None`: there is none, or the settings name the masters."""
+        """Return the cluster.ini to use, or None if there is none or the settings list the masters."""
         from dfs.client.rpc.cluster_search import find_config
 
         return find_config(self.config, self.environ, self.settings)
 
     def way_to_own_cluster(self) -> str:
-        """Return a hint for who reaches nobody, empty where there is no other cluster to be meant."""
+        """Return a hint about another cluster that the user may have meant, or an empty string."""
         from dfs.client.rpc.cluster_search import way_to_own_cluster
 
-        return self.way_out_of_folder() or way_to_own_cluster(self.config, self.environ, self.settings)
+        return self.local_config_hint() or way_to_own_cluster(self.config, self.environ, self.settings)
 
-    def way_out_of_folder(self) -> str:
-        """Return a hint for who may not mean the cluster.ini of the current folder: a clone of dfs has one."""
+    def local_config_hint(self) -> str:
+        """Return a hint if ./cluster.ini overrides the user's default cluster, as it does in a clone of dfs."""
         is_chosen = self.config or self.environ.get("DFS_CONFIG")
         try:
             own, here = Path(self.settings.config or "").expanduser(), self.find_config()
             if is_chosen or here is None or not own.is_file() or here.samefile(own):
                 return ""
-        except (DfsError, OSError):  # as of a folder that is closed to this user
+        except (DfsError, OSError):  # for example, an unreadable directory
             return ""
-        return f"in this folder its own cluster.ini is meant; for your cluster ({own}) type this in another folder"
+        return f"using ./cluster.ini; to use your own cluster, add --config {shell_quote(str(own))}"
 
     def cluster_config(self) -> ClusterConfig:
-        """Load the cluster.ini; raise `ConfigError` that says how to get one."""
+        """Load cluster.ini; if there is none, raise `ConfigError` with a hint on creating one."""
         from dfs.client.rpc.cluster_search import no_cluster
         from dfs.config import load_config
 
@@ -120,14 +120,14 @@ class Cli:
         return load_config(path)
 
     def access(self) -> tuple[ClusterAccess, float]:
-        """Return the way to the cluster and its default timeout."""
+        """Return the cluster's connection parameters and default timeout."""
         from dfs.client.rpc.cluster_search import find_access
 
         return find_access(self.find_config(), self.settings, self.settings_path)
 
     @property
     def client(self) -> DfsClient:
-        """The one client of this run, connected when first needed."""
+        """The client of this invocation, created on first use."""
         if self._client is None:
             from dfs.client.filesystem import DfsClient
 

@@ -1,4 +1,4 @@
-"""Every failure becomes one line on stderr and one documented exit code; the other operands of a verb go on."""
+"""Exit codes and error reporting: each failure becomes one line on stderr and a documented exit code."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ EXIT_INTERRUPTED: Final = 130
 EXIT_BROKEN_PIPE: Final = 141
 EXIT_TERMINATED: Final = 143
 
-_DONE = "done; for `test`: true; for `status` and `fsck`: healthy; for `doctor`: nothing failed; for `chaos`: all held"
-_FAILED = "an operation failed; for `test`: false; for `status`: degraded; for `fsck`: NOT healthy; for `chaos`: broken"
+_DONE = "success (`test`: true; `status`, `fsck`: healthy; `doctor`: no failures; `chaos`: all guarantees held)"
+_FAILED = "an operation failed (`test`: false; `status`: degraded; `fsck`: NOT healthy; `chaos`: guarantee violated)"
 
-# What scripts may rely on; docs/reference/cli.md and `dfs --help` print this table.
+# A stable interface for scripts; docs/reference/cli.md and `dfs --help` print this table.
 EXIT_CODES: Final = (
     (EXIT_OK, _DONE),
     (EXIT_FAILED, _FAILED),
-    (EXIT_USAGE, "an unknown verb, a bad option or a bad argument; for `chaos`: refused, or nothing concluded"),
+    (EXIT_USAGE, "unknown command, invalid option or invalid argument (`chaos`: refused or inconclusive)"),
     (EXIT_NOT_FOUND, "a file, directory, snapshot or server does not exist (remote or local)"),
-    (EXIT_UNREACHABLE, "the cluster did not answer in time: no quorum, connection failed, deadline passed"),
+    (EXIT_UNREACHABLE, "the cluster is unreachable: no quorum, connection failure or timeout"),
     (EXIT_REFUSED, "the cluster refused this client: wrong secret or incompatible version"),
-    (EXIT_CONFIG, "cluster.ini or metadata.json is missing or wrong"),
-    (EXIT_DATA_MISSING, "`fsck`: bytes cannot be read: a chunk has no good live replica"),
+    (EXIT_CONFIG, "cluster.ini or metadata.json is missing or invalid"),
+    (EXIT_DATA_MISSING, "`fsck`: data is unreadable because a chunk has no valid live replica"),
     (EXIT_INTERRUPTED, "interrupted with Ctrl-C"),
-    (EXIT_BROKEN_PIPE, "the reader of our output went away"),
+    (EXIT_BROKEN_PIPE, "broken pipe: the reader closed stdout"),
     (EXIT_TERMINATED, "terminated by SIGTERM"),
 )
 
@@ -53,11 +53,11 @@ _CODE_OF: Final[tuple[tuple[type[BaseException] | tuple[type[BaseException], ...
     (DfsError, EXIT_FAILED),
     (FileNotFoundError, EXIT_NOT_FOUND),
 )
-FAILURES_KEPT_MAX: Final = 1000  # a tree can fail in a million places; JSON tells of the first ones
+FAILURES_KEPT_MAX: Final = 1000  # a large tree can produce millions of failures; JSON lists only the first ones
 
 
 class LocalError(Exception):
-    """A failure on this side of the wire (a local file, a refused combination). `exit_code` is the verb's end."""
+    """A client-side failure, such as a local file error or a refused operation, with the exit code to use."""
 
     def __init__(self, message: str, exit_code: int = EXIT_FAILED) -> None:
         super().__init__(message)
@@ -65,14 +65,14 @@ class LocalError(Exception):
 
 
 class TargetExists(LocalError):
-    """`target`, as a message names it, is there and was not to be replaced. Of thousands in a tree one line tells."""
+    """A target exists and overwriting was not requested. `Failures` reports all of these in one line."""
 
     def __init__(self, target: str) -> None:
         super().__init__(f"{target} exists; add -f to replace it")
         self.target = target
 
 
-EXPECTED: Final = (DfsError, LocalError, OSError)  # what verbs may end with; anything else is a bug
+EXPECTED: Final = (DfsError, LocalError, OSError)  # any other exception is a bug
 
 
 def exit_code_of(error: BaseException) -> int:
@@ -82,12 +82,12 @@ def exit_code_of(error: BaseException) -> int:
 
 
 def is_fatal(error: BaseException) -> bool:
-    """Return whether going on with the next operand is pointless: it would wait and fail in the same way."""
+    """Return whether the remaining operands would fail in the same way, so the command should stop."""
     return exit_code_of(error) in (EXIT_UNREACHABLE, EXIT_REFUSED, EXIT_CONFIG)
 
 
 def describe(error: BaseException) -> str:
-    """Return the one-line text of an error; what it quotes cannot forge lines or drive a terminal."""
+    """Format an error as one line, escaping control characters so that names cannot inject lines or sequences."""
     if isinstance(error, DfsError | LocalError | ValueError) or not isinstance(error, OSError):
         text = str(error) or type(error).__name__
     else:
@@ -97,32 +97,32 @@ def describe(error: BaseException) -> str:
     return escape_controls(text)
 
 
-def report(verb: str, text: str) -> None:
-    """Print one error line, after what was printed before it."""
+def report(command: str, text: str) -> None:
+    """Flush stdout, then print one error line to stderr."""
     from dfs.log import for_stderr
 
     sys.stdout.flush()
-    print(for_stderr(f"dfs: {verb}: {text}" if verb else f"dfs: {text}"), file=sys.stderr, flush=True)
+    print(for_stderr(f"dfs: {command}: {text}" if command else f"dfs: {text}"), file=sys.stderr, flush=True)
 
 
 class Failures:
-    """The failed operands of one verb: each is reported at once, the others go on, the verb ends with their code.
+    """Collects per-operand failures, so that a command can continue and set its exit code at the end.
 
-    Safe to use from several threads. `say` prints a line (a progress bar has its own way).
+    Thread-safe. `say` replaces the default way to print an error line, for use with a progress bar.
     """
 
-    def __init__(self, verb: str, *, debug: bool = False, say: Callable[[str], None] | None = None) -> None:
-        self._verb = verb
+    def __init__(self, command: str, *, debug: bool = False, say: Callable[[str], None] | None = None) -> None:
+        self._command = command
         self._debug = debug
         self._say = say
         self._codes: set[int] = set()
-        self._existing = ("", "")  # the line about the first target that exists, and that target
+        self._existing = ("", "")  # (message, target) of the first `TargetExists`
         self.existing_count = 0
         self.count = 0
         self.kept: list[dict[str, str]] = []  # the first FAILURES_KEPT_MAX, for JSON
 
     def catch(self) -> Failures:
-        """Return a context that reports and swallows a failure; one that would repeat for every operand passes."""
+        """Return a context manager that reports and suppresses an expected error; fatal errors propagate."""
         return self
 
     def __enter__(self) -> None:
@@ -135,7 +135,7 @@ class Failures:
         return True
 
     def add(self, error: BaseException, label: str = "") -> None:
-        """Report a failure now; `label` names the operand when the error does not."""
+        """Record and report a failure; `label` names the operand if the error message does not."""
         if self._debug:
             traceback.print_exception(error)
         text = describe(error)
@@ -146,21 +146,21 @@ class Failures:
                 self._existing = text, escape_controls(error.target)
             self.existing_count += 1
         else:
-            self._tell(text)
+            self._report(text)
         self.count += 1
         self._codes.add(exit_code_of(error))
         if len(self.kept) < FAILURES_KEPT_MAX:
             code = error.code if isinstance(error, DfsError) else "local"
             self.kept.append({"path": label, "code": code, "message": str(error)})
 
-    def _tell(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         if self._say is None:
-            report(self._verb, text)
+            report(self._command, text)
         else:
-            self._say(f"dfs: {self._verb}: {text}")
+            self._say(f"dfs: {self._command}: {text}")
 
     def absorb(self, other: Failures) -> None:
-        """Count the failures of another part of the same verb."""
+        """Merge in the failures from another phase of the same command."""
         self._existing = self._existing if self.existing_count else other._existing
         self.existing_count += other.existing_count
         self.count += other.count
@@ -168,12 +168,12 @@ class Failures:
         self.kept += other.kept[: FAILURES_KEPT_MAX - len(self.kept)]
 
     def finish(self) -> None:
-        """End the verb when there were failures: with the code that all share, or 1."""
+        """Exit if there were failures: with their exit code if they all have the same one, otherwise with 1."""
         text, first = self._existing
         if self.existing_count > 1:
-            text = f"{self.existing_count} files exist already, {first} the first: -f replaces them,"
-            text += " --skip-existing leaves them"
+            text = f"{self.existing_count} files already exist (first: {first}); add -f to replace them"
+            text += " or --skip-existing to keep them"
         if self.existing_count:
-            self._tell(text)
+            self._report(text)
         if self._codes:
             raise click.exceptions.Exit(self._codes.pop() if len(self._codes) == 1 else EXIT_FAILED)

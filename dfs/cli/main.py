@@ -1,4 +1,4 @@
-"""The entry point of the `dfs` command. Whatever else is needed is imported after the signals are settled."""
+"""The entry point of `dfs`. Other modules are imported only after signal handling is set up."""
 
 from __future__ import annotations
 
@@ -12,16 +12,19 @@ from typing import NoReturn
 def _terminate(_signal: int, _frame: FrameType | None) -> NoReturn:
     from dfs.cli.exit_codes import EXIT_TERMINATED
 
-    raise SystemExit(EXIT_TERMINATED)  # so that temporary files of a transfer are removed on the way out
+    raise SystemExit(EXIT_TERMINATED)  # unwind the stack, so that transfers remove their temporary files
 
 
 def _open_standard_streams() -> None:
-    """Put something under closed standard streams, so that no socket gets their number and their use is an error."""
+    """Open /dev/null on closed standard descriptors, so that no socket reuses their numbers.
+
+    stdin and stdout are opened in the wrong direction, so using them still fails.
+    """
     for number, flags, mode in ((0, os.O_WRONLY, "r"), (1, os.O_RDONLY, "w"), (2, os.O_WRONLY, "w")):
         try:
             os.fstat(number)
         except OSError:
-            os.open(os.devnull, flags)  # the lowest free number: this one
+            os.open(os.devnull, flags)  # takes the lowest free descriptor, which is `number`
             stream = os.fdopen(number, mode, encoding="utf-8", closefd=False)
             setattr(sys, ("stdin", "stdout", "stderr")[number], stream)
 
@@ -46,9 +49,9 @@ def main() -> NoReturn:
     """Run `dfs` with the arguments of this process."""
     _restart_in_utf8_mode()
     _open_standard_streams()
-    is_interruptible = signal.getsignal(signal.SIGINT) is not signal.SIG_IGN  # a shell's background job is not
+    is_interruptible = signal.getsignal(signal.SIGINT) is not signal.SIG_IGN  # shells ignore SIGINT in background jobs
     if is_interruptible:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C while modules load: the end, without their tracebacks
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C during imports exits without a traceback
     from dfs.cli.group import cli
 
     if is_interruptible:
@@ -56,5 +59,5 @@ def main() -> NoReturn:
     signal.signal(signal.SIGTERM, _terminate)
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
-            stream.reconfigure(errors="backslashreplace")  # a name that the terminal cannot show must not end a verb
+            stream.reconfigure(errors="backslashreplace")  # an unencodable name must not abort the command
     cli.main()

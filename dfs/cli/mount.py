@@ -15,7 +15,7 @@ import click
 
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
-from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.group import command, json_option, pass_cli
 
 if TYPE_CHECKING:
     from dfs.errors import DfsError
@@ -32,7 +32,7 @@ RESTART: Final = "Restart the daemon of MOUNTPOINT with the installed version of
 HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]"
 
 
-@verb("mount")
+@command("mount")
 @click.argument("folder", required=False, type=click.Path(path_type=Path), metavar="[MOUNTPOINT]")
 @click.option("-o", "options", multiple=True, metavar="OPTIONS", help=OPTIONS)
 @click.option("--path", "remote", default="/", metavar="DIRECTORY", help="The cluster directory to mount (default: /).")
@@ -42,7 +42,7 @@ HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESP
 @click.option("--fake", "is_fake", is_flag=True, hidden=True)
 @json_option
 @pass_cli
-def mount_verb(
+def mount_command(
     cli: Cli,
     folder: Path | None,
     options: tuple[str, ...],
@@ -140,11 +140,11 @@ def _show(found: list[Mount], *, as_json: bool) -> None:
         output.line("nothing is mounted; `dfs mount MOUNTPOINT` mounts the cluster")
 
 
-@verb("umount")
+@command("umount")
 @click.argument("folder", type=click.Path(path_type=Path), metavar="MOUNTPOINT")
 @click.option("-l", "--lazy", is_flag=True, help="Detach the mount immediately; open files keep working until closed.")
 @pass_cli
-def umount_verb(_cli: Cli, folder: Path, lazy: bool) -> None:
+def umount_command(_cli: Cli, folder: Path, lazy: bool) -> None:
     """Unmount the file system, after committing all data that was written to it."""
     from dfs.mount.device import mounted_at, unmount
 

@@ -1,6 +1,7 @@
-"""The remote paths that a verb is given: resolved, expanded from patterns, completed by the shell.
+"""Remote path arguments: resolution, glob expansion and shell completion.
 
-Patterns: `*`, `?`, `[…]` in a component; a file of that very name wins; a leading dot must be written out.
+Patterns support `*`, `?` and `[…]` within a component. An existing file with the literal name takes precedence, and a
+leading dot must be matched explicitly.
 """
 
 from __future__ import annotations
@@ -25,22 +26,22 @@ if TYPE_CHECKING:
 
     from dfs.net.parts import FileStatus
 
-MATCHES_MAX: Final = 100_000  # paths that one pattern may stand for
-COMPLETIONS_MAX: Final = 200  # names offered by one press of the tab key
-COMPLETION_TIMEOUT_S: Final = 2.0  # a person waits at the prompt
+MATCHES_MAX: Final = 100_000  # paths that one pattern may expand to
+COMPLETIONS_MAX: Final = 200  # candidates per completion
+COMPLETION_TIMEOUT_S: Final = 2.0  # short, because the user is waiting at the prompt
 
 _MAGIC: Final = re.compile(r"[*?\[]")
 
 
 @dataclass(frozen=True, slots=True)
 class Operand:
-    """`typed` is what output shows, `path` the stored path."""
+    """A path argument: `typed` as the user wrote it (used in output), and the absolute cluster `path`."""
 
     typed: str
     path: str
 
     def child(self, name: str) -> Operand:
-        """Return what has this name in it, shown as `a/b`, `/b`, `./b`; in the current directory as `b`."""
+        """Return the child `name`, displayed as `a/b`, `/b` or `./b`, or as `b` in the current directory."""
         slash = "/" if self.typed and not self.typed.endswith("/") else ""
         return Operand(f"{self.typed}{slash}{name}", paths.join(self.path, name))
 
@@ -55,7 +56,7 @@ def has_magic(typed: str) -> bool:
 
 
 def expand(cli: Cli, typed: str) -> list[Operand]:
-    """Return the paths that `typed` stands for, sorted; raise `NotFound` when a pattern matches nothing."""
+    """Expand `typed` to sorted paths; raise `NotFound` if a pattern matches nothing."""
     typed = without_address(typed)
     whole = cli.resolve(typed)
     if not has_magic(typed) or cli.client.exists(whole):
@@ -88,11 +89,11 @@ def _step(cli: Cli, found: Iterable[Operand], part: str) -> Iterator[Operand]:
                 if matches(entry.path) and (not entry.path.startswith(".") or part.startswith(".")):
                     yield operand.child(entry.path)
         except (NotADirectory, NotFound):
-            continue  # only directories have something below them
+            continue  # only directories have children
 
 
 def operands(cli: Cli, typed: Iterable[str], failures: Failures) -> Iterator[Operand]:
-    """Yield the operands of a verb one after the other; what cannot be expanded is a failure of its own."""
+    """Yield the expanded operands in order, recording a failure for each argument that cannot be expanded."""
     for text in typed:
         found: list[Operand] = []
         with failures.catch():
@@ -101,7 +102,7 @@ def operands(cli: Cli, typed: Iterable[str], failures: Failures) -> Iterator[Ope
 
 
 def statuses(cli: Cli, typed: Iterable[str], failures: Failures) -> Iterator[tuple[Operand, FileStatus]]:
-    """Yield the operands that exist, each with what the masters know of it."""
+    """Yield each existing operand with its status."""
     for operand in operands(cli, typed, failures):
         status: FileStatus | None = None
         with failures.catch():
@@ -111,14 +112,14 @@ def statuses(cli: Cli, typed: Iterable[str], failures: Failures) -> Iterator[tup
 
 
 class NewNames:
-    """The names that the sources of one command get in a directory: of two with the same one, one would be lost."""
+    """Detects sources of one command that map to the same target name and would overwrite each other."""
 
     def __init__(self) -> None:
         self._sources: dict[str, str] = {}
         self._trees: dict[str, list[str]] = {}
 
     def take(self, name: str, source: str) -> bool:
-        """Return False for a source that was named twice and has its name; raise when another one has it."""
+        """Reserve `name` for `source`; return False for a repeated source, and raise if another source has it."""
         first = self._sources.get(name)
         if first not in (None, source):
             raise same_name(first, source, name)
@@ -126,12 +127,14 @@ class NewNames:
         return first is None
 
     def free(self, name: str) -> None:
-        """Hear that the source did not exist that was to have this name."""
+        """Release `name` because its source turned out not to exist."""
         del self._sources[name]
 
     def merge(self, name: str, source: str) -> list[str] | None:
-        """Return the trees that became this one before `source`, which is to replace none of their files; None when it
-        was one of them."""
+        """Register `source` as a tree merged into `name`; return the earlier trees, or None if it is a repeat.
+
+        The caller must not overwrite files that came from the earlier trees.
+        """
         trees = self._trees.setdefault(name, [])
         if source in trees:
             return None
@@ -140,11 +143,11 @@ class NewNames:
 
 
 def same_name(first: str | None, source: str, name: str) -> LocalError:
-    return LocalError(f"{first!r} and {source!r} cannot both become {name!r}; give this one another name")
+    return LocalError(f"{first!r} and {source!r} cannot both become {name!r}; choose a different target for the second")
 
 
 class RemotePath(click.ParamType):  # type: ignore[type-arg]
-    """A remote path on the command line. It stays as typed; the shell completes it from the cluster."""
+    """A remote path argument: passed through unchanged, with shell completion from the cluster."""
 
     name = "path"
 
@@ -152,7 +155,7 @@ class RemotePath(click.ParamType):  # type: ignore[type-arg]
         self._directories_only = directories_only
 
     def shell_complete(self, ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        """Return the names that go on from `incomplete`; nothing when the cluster does not answer at once."""
+        """Return the completions of `incomplete`, or none if the cluster does not respond quickly."""
         try:
             return list(islice(self._candidates(ctx.ensure_object(Cli), incomplete), COMPLETIONS_MAX))
         except (DfsError, OSError):
@@ -173,7 +176,7 @@ class RemotePath(click.ParamType):  # type: ignore[type-arg]
 
 
 class TransferPath(RemotePath):
-    """An operand of `SOURCE... TARGET`, of which one side is local: for `put` the sources, for `get` the target."""
+    """An operand of `SOURCE... TARGET` where one side is local: the sources of `put`, or the target of `get`."""
 
     def __init__(self, *, is_put: bool) -> None:
         super().__init__()
@@ -189,10 +192,10 @@ class TransferPath(RemotePath):
 
 
 class SyncPath(RemotePath):
-    """A directory of which `dfs:` at its beginning says that it is in the cluster."""
+    """A directory argument that is remote if it starts with `dfs:`, and local otherwise."""
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        """Complete remote names behind `dfs:`, which bash takes for a word of its own."""
+        """Complete remote names after `dfs:`, which bash splits into separate words."""
         from click.shell_completion import CompletionItem
 
         is_remote = (ctx.params.get(param.name or "") or ("",))[-1] == ":" or incomplete.startswith("dfs:/")

@@ -1,4 +1,4 @@
-"""What verbs print: escaped names, human sizes and times, tables, columns and JSON."""
+"""Output formatting: escaped names, sizes, times, tables, columns and JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from dfs import formatting as counted_nouns
+from dfs import formatting
 from dfs.paths import decode_name, encode_name
 
 if TYPE_CHECKING:
@@ -27,7 +27,6 @@ _UNSAFE_NAME: Final = re.compile(f"[{_CONTROLS}\\\\]")
 _UNSAFE_TEXT: Final = re.compile(f"[{_CONTROLS}]")
 _UNSAFE_JSON: Final = re.compile(f"(?!\n)[{_CONTROLS}]")  # a literal newline is indentation, not part of a string
 _SHORT_ESCAPES: Final = {"\n": "\\n", "\t": "\\t", "\r": "\\r", "\\": "\\\\"}
-_BINARY_UNITS: Final = "KMGTPE"
 _TYPES: Final = {
     stat.S_IFLNK: "link",
     stat.S_IFIFO: "pipe",
@@ -39,8 +38,10 @@ _COLOUR: Final = re.compile("\x1b\\[[0-9;]*m")
 COLOURS: Final = {"directory": "1;34", "good": "32", "doubtful": "33", "bad": "1;31"}
 
 
-count_text = counted_nouns.count_text  # a text form like those below
-size_text = counted_nouns.size_text
+count_text = formatting.count_text  # re-exported, so that commands find all formatters here
+size_text = formatting.size_text
+human_size = formatting.human_size
+duration_text = formatting.duration_text
 
 
 def _escape(match: re.Match[str]) -> str:
@@ -51,12 +52,12 @@ def _escape(match: re.Match[str]) -> str:
 
 
 def display(name: str) -> str:
-    """Return a name for people: control characters as `\\n`, `\\x1b`, `\\u202e`, and a backslash doubled."""
+    """Escape a name for display: control characters become `\\n`, `\\x1b` or `\\u202e`; backslashes are doubled."""
     return _UNSAFE_NAME.sub(_escape, name)
 
 
 def escape_controls(text: str) -> str:
-    """Return a sentence with its control characters escaped; backslashes stay."""
+    """Escape the control characters in a message, leaving backslashes unchanged."""
     return _UNSAFE_TEXT.sub(_escape, text)
 
 
@@ -80,13 +81,13 @@ def json_text(value: Any, indent: int | None = None) -> str:
 
 
 def coloured(text: str, colour: str) -> str:
-    """Return a text in a colour of `COLOURS` for a terminal; as it is elsewhere, and where NO_COLOR is set."""
+    """Apply a colour from `COLOURS` if stdout is a terminal and NO_COLOR is unset."""
     has_colours = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
     return f"\x1b[{COLOURS[colour]}m{text}\x1b[0m" if has_colours else text
 
 
 def width(text: str) -> int:
-    """Return how many terminal cells a text takes; colours take none."""
+    """Return the width of `text` in terminal cells, ignoring colour codes."""
     text = _COLOUR.sub("", text) if "\x1b" in text else text
     if text.isascii():
         return len(text)
@@ -96,54 +97,22 @@ def width(text: str) -> int:
     )
 
 
-def human_size(size: int) -> str:
-    """Return a size as `ls -h` prints it: 1023, 1.5K, 12M, rounded up; powers of 1024."""
-    scale, unit = 1, ""
-    for candidate in _BINARY_UNITS:
-        if size < scale * 1024:
-            break
-        scale, unit = scale * 1024, candidate
-    if not unit:
-        return str(size)
-    tenths = -(-size * 10 // scale)
-    if tenths < 100:
-        return f"{tenths // 10}.{tenths % 10}{unit}"
-    whole = -(-size // scale)
-    if whole == 1024 and unit != _BINARY_UNITS[-1]:
-        return f"1.0{_BINARY_UNITS[_BINARY_UNITS.index(unit) + 1]}"
-    return f"{whole}{unit}"
-
-
 def size_column(size: int, *, human: bool) -> str:
     return human_size(size) if human else str(size)
 
 
 def local_time(time_ms: int) -> str:
-    """Return a time of day in this machine's zone, to the minute."""
+    """Format a timestamp in the local time zone, to the minute."""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(time_ms / 1000))
 
 
 def utc_time(time_ms: int) -> str:
-    """Return an ISO 8601 time in UTC with milliseconds: what JSON carries."""
+    """Format a timestamp for JSON: ISO 8601 in UTC, with milliseconds."""
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(time_ms // 1000))}.{time_ms % 1000:03d}Z"
 
 
-def duration_text(seconds: float) -> str:
-    """Return 0.4s, 12s, 3m05s, 2h07m, 5d03h."""
-    if seconds < 10:
-        return f"{seconds:.1f}s"
-    whole = int(seconds)
-    if whole < 60:
-        return f"{whole}s"
-    if whole < 3600:
-        return f"{whole // 60}m{whole % 60:02d}s"
-    if whole < 86400:
-        return f"{whole // 3600}h{whole % 3600 // 60:02d}m"
-    return f"{whole // 86400}d{whole % 86400 // 3600:02d}h"
-
-
 def sentence(text: str, indent: int = 0) -> str:
-    """Return a sentence, for a terminal broken between words; one with a command stays whole, to be copied."""
+    """Word-wrap `text` on a terminal, unless it contains a command that the user may want to copy."""
     if "`" in text or not sys.stdout.isatty():
         return text
     import shutil
@@ -155,7 +124,7 @@ def sentence(text: str, indent: int = 0) -> str:
 
 
 def line(text: str = "") -> None:
-    """Print one line to stdout; buffered, so that ten thousand of them are one write."""
+    """Print one line to stdout without flushing, so that long listings need few writes."""
     sys.stdout.write(text + "\n")
 
 
@@ -171,7 +140,7 @@ def raw(name: str) -> None:
 
 
 def table(rows: Sequence[Sequence[str]], right: Iterable[int] = ()) -> Iterator[str]:
-    """Yield aligned lines; columns numbered in `right` are flushed right, the last column is not padded."""
+    """Yield aligned rows; the columns indexed in `right` are right-aligned, and the last column is not padded."""
     if not rows:
         return
     to_right = frozenset(right)
@@ -188,7 +157,7 @@ def table(rows: Sequence[Sequence[str]], right: Iterable[int] = ()) -> Iterator[
 
 
 def columns(names: Sequence[str], line_width: int) -> Iterator[str]:
-    """Yield lines with the names in columns, read downwards as `ls` does."""
+    """Yield lines with the names arranged in columns, top to bottom, as `ls` does."""
     if not names:
         return
     widths = [width(name) + 2 for name in names]
@@ -225,7 +194,7 @@ class JsonArray:
 
 
 def print_json_array(values: Iterable[Any]) -> None:
-    """Print values as they come; the array is closed even when an error ends the verb, so that it stays JSON."""
+    """Stream values as a JSON array, closing it even on error so that the output stays valid."""
     array = JsonArray()
     try:
         for value in values:
@@ -235,7 +204,7 @@ def print_json_array(values: Iterable[Any]) -> None:
 
 
 def fields(value: object, names: str) -> dict[str, Any]:
-    """Return the attributes that `names` lists, by name: what JSON tells of a status as it is."""
+    """Return the attributes of `value` listed in the space-separated `names` as a dict."""
     return {name: getattr(value, name) for name in names.split()}
 
 
@@ -245,7 +214,7 @@ def type_name(status: FileStatus) -> str:
 
 
 def file_json(status: FileStatus, path: str) -> dict[str, Any]:
-    """Return the stable JSON form of a file or directory at the stored path `path`."""
+    """Return the stable JSON representation of the file or directory at the absolute `path`."""
     return {
         "path": path,
         "name": path.rpartition("/")[2],

@@ -1,4 +1,4 @@
-"""Users and groups: the cluster keeps numbers, people see and type the names that this machine has for them."""
+"""Translation between the numeric user and group IDs that the cluster stores and the names on this machine."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from functools import lru_cache
 
 import click
 
-NAMES_MAX = 4096  # looked up once each: a directory service may be slow
+NAMES_MAX = 4096  # cache size; lookups in a directory service can be slow
 
 
 def user_number(text: str) -> tuple[int, int | None]:
-    """Return the number of a user and of its own group (None for a bare number without a name here)."""
+    """Return the uid and login gid of a user; the gid is None if `text` is a numeric ID."""
     try:
         found = pwd.getpwnam(text)
     except KeyError:
         if not text.isdecimal():
-            raise click.BadParameter(f"this machine knows no user {text!r}; give a number") from None
+            raise click.BadParameter(f"unknown user {text!r} on this machine; use a numeric ID") from None
         return int(text), None
     return found.pw_uid, found.pw_gid
 
@@ -27,13 +27,13 @@ def group_number(text: str) -> int:
         return grp.getgrnam(text).gr_gid
     except KeyError:
         if not text.isdecimal():
-            raise click.BadParameter(f"this machine knows no group {text!r}; give a number") from None
+            raise click.BadParameter(f"unknown group {text!r} on this machine; use a numeric ID") from None
         return int(text)
 
 
 @lru_cache(maxsize=NAMES_MAX)
 def user_name(uid: int) -> str:
-    """Return the name of a user, or the number when this machine has none."""
+    """Return the user name for `uid`, or the number if this machine has no such user."""
     try:
         return pwd.getpwuid(uid).pw_name
     except (KeyError, OverflowError):

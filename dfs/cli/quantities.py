@@ -1,4 +1,4 @@
-"""Numbers with signs and units as people type them after options: `+10M`, `-3`, `64K`."""
+"""Option types for numbers with signs and units, such as `+10M`, `-3` and `64K`."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from typing import Any, Final
 
 import click
 
-COUNT_MAX: Final = (1 << 63) - 1  # what a message can hold
-SIZE_MAX: Final = 1 << 62  # bytes; more is a slip of the pen
+COUNT_MAX: Final = (1 << 63) - 1  # the largest integer in a wire message
+SIZE_MAX: Final = 1 << 62  # bytes; anything larger must be a typo
 
 _SIZE: Final = re.compile(r"(\d{1,19})\s*(?:([ckmgtb]?)(?:i?b)?)", re.IGNORECASE)
 _SCALE: Final = {"": 1, "b": 1, "c": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 
 
 class Count(click.IntRange):
-    """A whole number from a least one on; nothing that is counted here is ever above `COUNT_MAX`."""
+    """An integer between a given minimum and `COUNT_MAX`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         number = super().convert(value, param, ctx)
         if number > COUNT_MAX:
-            self.fail(f"{value} is more than there can ever be", param, ctx)
+            self.fail(f"{value} is too large", param, ctx)
         return number
 
 
 class Seconds(click.FloatRange):
-    """A number of seconds; `nan` is none, though it is neither too small nor too large."""
+    """A number of seconds. Rejects `nan`, which passes range checks."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         number = super().convert(value, param, ctx)
@@ -40,10 +40,10 @@ def parse_size(text: str) -> int:
     """Return bytes for `100`, `64K`, `64KiB`, `10M`, `1G`; raise `ValueError`."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"{text!r} is not a size; write bytes, or a number with K, M, G or T (powers of 1024)")
+        raise ValueError(f"{text!r} is not a size; use bytes, or a number with K, M, G or T (powers of 1024)")
     size = int(match[1]) * _SCALE[match[2].lower()]
     if size > SIZE_MAX:
-        raise ValueError(f"{text!r} is larger than any file can be")
+        raise ValueError(f"{text!r} exceeds the maximum file size")
     return size
 
 
@@ -63,7 +63,7 @@ class Size(click.ParamType):  # type: ignore[type-arg]
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """`sign` "+": more than `value`; "-": less; "": just that many units of `unit`."""
+    """A find(1) comparison: more than (`sign` "+"), less than ("-") or exactly ("") `value` times `unit`."""
 
     sign: str
     value: int
@@ -84,19 +84,19 @@ class Bound:
 
 
 class SizeBound(click.ParamType):  # type: ignore[type-arg]
-    """`+10M`, `-1K`, `0`."""
+    """A size comparison such as `+10M`, `-1K` or `0`."""
 
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Bound:
         match = re.fullmatch(rf"([+-]?){_SIZE.pattern}", value, re.IGNORECASE)
         if match is None:
-            self.fail(f"{value!r} is not a size; write +10M for more, -10M for less", param, ctx)
+            self.fail(f"{value!r} is not a size; use +10M for larger or -10M for smaller", param, ctx)
         return Bound(match[1], int(match[2]), _SCALE[match[3].lower()])
 
 
 class AgeBound(click.ParamType):  # type: ignore[type-arg]
-    """`+3`, `-1`, `0` in units of `unit_s` seconds."""
+    """An age comparison such as `+3`, `-1` or `0`, in units of `unit_s` seconds."""
 
     name = "age"
 
@@ -106,5 +106,5 @@ class AgeBound(click.ParamType):  # type: ignore[type-arg]
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Bound:
         match = re.fullmatch(r"([+-]?)(\d{1,12})", value)
         if match is None:
-            self.fail(f"{value!r} is not an age; write +3 for older than 3, -3 for younger", param, ctx)
+            self.fail(f"{value!r} is not an age; use +3 for older than 3 or -3 for newer", param, ctx)
         return Bound(match[1], int(match[2]), self._unit_s)

@@ -1,6 +1,6 @@
-"""The table of verbs: the file of each, one line about it, and the other names it answers to.
+"""The command registry: each command's module, one-line summary and aliases.
 
-A file is named after its verbs, and imported when one of them is used.
+A module is imported only when one of its commands runs.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 
 class Entry(NamedTuple):
-    """`module` and `attribute` are where the click command is; `help` is what `dfs --help` says."""
+    """A registered command: `module` and `attribute` locate the click object; `help` is its line in `dfs --help`."""
 
     section: str
     module: str
@@ -17,93 +17,94 @@ class Entry(NamedTuple):
     help: str
 
 
-def _section(title: str, *verbs: tuple[str, str, str]) -> dict[str, Entry]:
+def _section(title: str, *commands: tuple[str, str, str]) -> dict[str, Entry]:
     return {
-        name: Entry(title, f"dfs.cli.{module}", f"{name.replace('-', '_')}_verb", text) for name, module, text in verbs
+        name: Entry(title, f"dfs.cli.{module}", f"{name.replace('-', '_')}_command", text)
+        for name, module, text in commands
     }
 
 
-VERBS: Final[dict[str, Entry]] = {
+COMMANDS: Final[dict[str, Entry]] = {
     **_section(
-        "Look around",
+        "Browse",
         ("pwd", "files.directories", "Print the remote current directory."),
         ("cd", "files.directories", "Change the remote current directory."),
         ("ls", "files.listing", "List directories and files."),
-        ("tree", "files.listing", "Draw a directory tree."),
+        ("tree", "files.listing", "Print a directory tree."),
         ("find", "files.find", "Search a tree by name, type, size or age."),
-        ("stat", "files.stat", "Show all that is known about a path."),
-        ("du", "files.usage", "Show how much space paths take."),
-        ("df", "files.usage", "Show the space of the cluster."),
+        ("stat", "files.stat", "Show the metadata of a path."),
+        ("du", "files.usage", "Show the disk usage of paths."),
+        ("df", "files.usage", "Show the cluster's capacity and free space."),
         ("count", "files.usage", "Count directories, files and bytes."),
-        ("test", "files.stat", "Test what a path is; the answer is the exit code."),
+        ("test", "files.stat", "Test a condition on a path and set the exit code."),
         ("checksum", "files.stat", "Print checksums of files."),
         ("getfattr", "files.xattrs", "List extended attributes."),
     ),
     **_section(
         "Read and write",
-        ("put", "transfer.put", "Store local files or directories."),
-        ("get", "transfer.get", "Fetch files or directories."),
-        ("sync", "transfer.sync", "Make a directory like another one, here or there."),
-        ("append", "transfer.put", "Add local files at the end of a file."),
+        ("put", "transfer.put", "Upload files or directories."),
+        ("get", "transfer.get", "Download files or directories."),
+        ("sync", "transfer.sync", "Synchronize a directory to or from the cluster."),
+        ("append", "transfer.put", "Append local files to a file."),
         ("cat", "files.read", "Print files."),
         ("head", "files.read", "Print the beginning of files."),
         ("tail", "files.read", "Print the end of files."),
-        ("lock", "files.lock", "Run a command while a file is locked, on one machine at a time."),
+        ("lock", "files.lock", "Run a command while holding a cluster-wide file lock."),
     ),
     **_section(
-        "Change",
-        ("mkdir", "files.directories", "Make directories."),
+        "Manage files",
+        ("mkdir", "files.directories", "Create directories."),
         ("rmdir", "files.directories", "Remove empty directories."),
         ("rm", "files.move", "Move files or directories to the trash."),
-        ("cp", "files.move", "Copy inside the cluster; no bytes move."),
+        ("cp", "files.move", "Copy within the cluster, without transferring data."),
         ("mv", "files.move", "Move or rename."),
-        ("touch", "files.attributes", "Set times, make empty files."),
+        ("touch", "files.attributes", "Set modification times or create empty files."),
         ("chmod", "files.permissions", "Set permissions."),
-        ("chown", "files.permissions", "Set owners, and groups with them."),
-        ("chgrp", "files.permissions", "Set groups."),
-        ("ln", "files.link", "Make symbolic links."),
+        ("chown", "files.permissions", "Set the owner and group."),
+        ("chgrp", "files.permissions", "Set the group."),
+        ("ln", "files.link", "Create symbolic links."),
         ("setfattr", "files.xattrs", "Set or remove extended attributes."),
-        ("truncate", "files.content", "Cut files short, or make them longer."),
-        ("concat", "files.content", "Join files; no bytes move."),
-        ("compact", "files.content", "Merge the small extents of files."),
-        ("setrep", "files.attributes", "Set the number of replicas."),
-        ("snapshot", "files.snapshot", "Keep a directory as it is; list, compare, go back."),
-        ("quota", "files.quota", "Limit the names and bytes below a directory."),
-        ("undelete", "files.trash", "Bring back what was deleted."),
+        ("truncate", "files.content", "Shrink or extend files."),
+        ("concat", "files.content", "Concatenate files without copying data."),
+        ("compact", "files.content", "Defragment files by merging small extents."),
+        ("setrep", "files.attributes", "Set the replication factor."),
+        ("snapshot", "files.snapshot", "Create, list, compare and restore snapshots."),
+        ("quota", "files.quota", "Limit the entries and bytes under a directory."),
+        ("undelete", "files.trash", "Restore files or directories from the trash."),
         ("trash", "files.trash", "List or empty the trash."),
-        ("expunge", "files.trash", "Empty the trash: give the space back now."),
+        ("expunge", "files.trash", "Empty the trash permanently."),
     ),
     **_section(
-        "The cluster",
-        ("up", "cluster.local", "Start a whole cluster on this machine."),
+        "Cluster",
+        ("up", "cluster.local", "Start a cluster on this machine."),
         ("down", "cluster.local", "Stop the cluster on this machine."),
-        ("mount", "mount", "Make the cluster a folder that every program can use."),
-        ("umount", "mount", "Take such a folder away."),
+        ("mount", "mount", "Mount the cluster as a local file system."),
+        ("umount", "mount", "Unmount the file system."),
         ("status", "cluster.status", "Show the health of masters and chunk servers."),
-        ("fsck", "cluster.fsck", "Check how well files are kept: missing, under-replicated, corrupt."),
-        ("explain", "cluster.explain", "Say in words where a path's bytes are, and what happens next."),
-        ("doctor", "cluster.doctor", "Check configuration, clocks, disks, ports, versions, quorum."),
-        ("admin", "cluster.admin", "Look after masters and chunk servers."),
-        ("chaos", "cluster.chaos", "Break a cluster within safe bounds, and judge whether it kept its promises."),
+        ("fsck", "cluster.fsck", "Check for missing, under-replicated and corrupt chunks."),
+        ("explain", "cluster.explain", "Explain where a path's data is stored and when it will be repaired."),
+        ("doctor", "cluster.doctor", "Check configuration, clocks, disks, ports, versions and quorum."),
+        ("admin", "cluster.admin", "Administer masters and chunk servers."),
+        ("chaos", "cluster.chaos", "Inject faults and check that the cluster's guarantees hold."),
         ("master", "cluster.daemons", "Run one master in the foreground."),
         ("chunk", "cluster.daemons", "Run one chunk server in the foreground."),
     ),
     **_section(
-        "This program",
+        "Settings and help",
         ("config", "config", "Show or change your settings."),
         ("completion", "help", "Print the shell completion script."),
-        ("help", "help", "Show help about a verb."),
+        ("help", "help", "Show help for a command."),
         ("version", "help", "Print the version."),
     ),
 }
 
 HIDDEN: Final[dict[str, Entry]] = _section(
     "Other names",
-    ("moveFromLocal", "transfer.put", "Store local files and remove them here."),
-    ("getmerge", "transfer.get", "Fetch files as one."),
+    ("moveFromLocal", "transfer.put", "Upload files and remove the local originals."),
+    ("getmerge", "transfer.get", "Download files, concatenated into one."),
 )
 
-# Other names, with the options that their users expect to be on.
+# Aliases, with the options that each one implies.
 ALIASES: Final[dict[str, tuple[str, ...]]] = {
     "delete": ("rm",),
     "del": ("rm",),
@@ -127,42 +128,42 @@ ALIASES: Final[dict[str, tuple[str, ...]]] = {
     "clrQuota": ("quota", "clear"),
 }
 
-# What stops or removes something is never guessed: who mistypes another verb may try what is suggested.
+# Destructive commands are never suggested, because a user who made a typo may run the suggestion.
 _REMOVING: Final = {"rm", "rmdir", "rmr", "delete", "del", "remove", "deleteSnapshot", "truncate", "concat"}
 NEVER_SUGGESTED: Final = frozenset(
     _REMOVING | {"down", "expunge", "trash", "empty", "clrQuota", "clear", "chaos", "moveFromLocal"}
 )
 
 _ACLS: Final = "`dfs chmod` sets permissions; a mount keeps ACLs, which `dfs getfattr` lists"
-_LINKS: Final = "`dfs ln -s TARGET LINK` makes a symbolic link"
-_UNGUESSED: Final = "what stops or removes something is never guessed"
-_DELETED: Final = "`dfs undelete PATH` brings back what was deleted, and `dfs trash` lists it"
-_HEALTH: Final = "`dfs status` shows how the cluster is, `dfs doctor` what is wrong and what to do"
-_NAMES: Final = "`dfs find / -name 'PART*'` looks for names"
-_PROGRAMS: Final = "`dfs cat FILE` prints a file; after `dfs mount FOLDER` every program can open it"
-_SPACE: Final = "`dfs df -h` shows the space of the cluster, `dfs du -h PATH` what a path takes"
-_PIPES: Final = "pipe it: `dfs cat FILE | {}`"
+_LINKS: Final = "`dfs ln -s TARGET LINK` creates a symbolic link"
+_NOT_SUGGESTED: Final = "commands that stop or delete something are never suggested"
+_DELETED: Final = "`dfs undelete PATH` restores a deleted path, and `dfs trash` lists deleted paths"
+_HEALTH: Final = "`dfs status` shows the cluster's health, and `dfs doctor` diagnoses problems"
+_NAMES: Final = "`dfs find / -name 'PART*'` searches by name"
+_PROGRAMS: Final = "`dfs cat FILE` prints a file; after `dfs mount MOUNTPOINT`, any program can open it"
+_SPACE: Final = "`dfs df -h` shows the cluster's free space, and `dfs du -h PATH` shows the usage of a path"
+_PIPES: Final = "use a pipe: `dfs cat FILE | {}`"
 
-# Words of other programs that are no verbs here, and what their users want.
+# Command names from other tools that dfs does not have, and the hint to print for each.
 ADVICE: Final[dict[str, str]] = {
-    **dict.fromkeys(("download", "fetch", "pull"), "`dfs get FILE` fetches a file, `dfs get -r` a directory"),
-    **dict.fromkeys(("upload", "store", "push"), "`dfs put FILE /` stores a file, `dfs put -r` a directory"),
+    **dict.fromkeys(("download", "fetch", "pull"), "`dfs get FILE` downloads a file, `dfs get -r` a directory"),
+    **dict.fromkeys(("upload", "store", "push"), "`dfs put FILE /` uploads a file, `dfs put -r` a directory"),
     **dict.fromkeys(("getfacl", "setfacl"), _ACLS),
     **dict.fromkeys(("link", "symlink"), _LINKS),
-    **dict.fromkeys(("stop", "shutdown", "kill", "remove", "erase", "destroy", "unlink"), _UNGUESSED),
+    **dict.fromkeys(("stop", "shutdown", "kill", "remove", "erase", "destroy", "unlink"), _NOT_SUGGESTED),
     **dict.fromkeys(("restore", "recover", "undo"), _DELETED),
     **dict.fromkeys(("health", "check", "repair"), _HEALTH),
     **dict.fromkeys(("search", "locate"), _NAMES),
     **dict.fromkeys(("open", "view"), _PROGRAMS),
     **dict.fromkeys(("free", "space", "size"), _SPACE),
     **{name: _PIPES.format(name) for name in ("less", "more", "grep", "wc", "sort")},
-    "distcp": "`dfs cp -r` copies inside the cluster, `dfs sync` from and to this machine",
-    "share": "there are no links to share; who is to read needs cluster.ini and the secret",
+    "distcp": "`dfs cp -r` copies within the cluster; `dfs sync` copies to or from this machine",
+    "share": "share links are not supported; a reader needs cluster.ini and the secret",
     "edit": "`dfs get FILE`, edit it, then `dfs put -f FILE`",
-    "backup": "`dfs sync dfs:/ FOLDER` fetches all files, `dfs admin export FILE` the masters' state",
-    "text": "`dfs cat FILE` prints it as it is",
-    "md5sum": "`dfs checksum FILE`, with --sha256 as sha256sum prints it",
+    "backup": "`dfs sync dfs:/ DIRECTORY` downloads all files; `dfs admin export FILE` saves the metadata",
+    "text": "`dfs cat FILE` prints a file without decoding it",
+    "md5sum": "use `dfs checksum FILE`; --sha256 prints the format of sha256sum",
     "sha256sum": "`dfs checksum --sha256 FILE`",
     "start": "`dfs up` starts a cluster on this machine",
-    "info": "`dfs stat PATH` tells of a file, `dfs status` of the cluster",
+    "info": "`dfs stat PATH` describes a file, and `dfs status` describes the cluster",
 }

@@ -1,4 +1,4 @@
-"""The verb `admin`: masters, tails, packed files, upgrades. Those about chunk servers are in admin_servers.py."""
+"""The `admin` command: masters, tails, packed files and upgrades. See admin_servers.py for chunk servers."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from msgspec.structs import asdict
 
 from dfs.cli import output
 from dfs.cli.cluster.admin_report import admin_report
-from dfs.cli.cluster.admin_servers import SERVER_VERBS
+from dfs.cli.cluster.admin_servers import SERVER_COMMANDS
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, LocalError, exit_code_of
-from dfs.cli.group import Subverbs, Verb, json_option, pass_cli
+from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.admin import MasterAnswer
@@ -29,63 +29,71 @@ from dfs.errors import ConfigError, DfsError, InvalidArgument, ProtocolError, Un
 from dfs.net.messages import FinishUpgradeReply
 
 DATA_DIR: Final = click.Path(file_okay=False, path_type=Path)
-OF_FOLDER: Final = "Not of the leader: of a master that does not run, from its data_dir."
-EXPORT_MODE: Final = 0o600  # it tells all names, and who may read them is for its owner to say
-UPGRADE_WAIT_S: Final = 30.0  # for every master to have it on its disk, unless --timeout says otherwise
-NO_WAY_BACK: Final = "after that older programs refuse to start: no node can be rolled back"
+DATA_DIR_HELP: Final = "Read the state from the data directory of a stopped master instead of the leader."
+EXPORT_MODE: Final = 0o600  # an export lists every path, so only its owner may read it
+UPGRADE_WAIT_S: Final = 30.0  # default wait for every master to persist the new feature level
+IRREVERSIBLE: Final = "older versions will then refuse to start, so no node can be rolled back"
 
 
-@click.group("admin", cls=Subverbs, aliases={"tail": "seal"})
-def admin_verb() -> None:
-    """Look after the cluster: masters (leader, checkpoints, export), chunk servers (drain, balance), packed files."""
+@click.group("admin", cls=SubcommandGroup, aliases={"tail": "seal"})
+def admin_command() -> None:
+    """Administer the cluster: leadership, checkpoints, backups, chunk servers and upgrades."""
 
 
-for _verb in (*SERVER_VERBS, admin_report):
-    admin_verb.add_command(_verb)
+for _subcommand in (*SERVER_COMMANDS, admin_report):
+    admin_command.add_command(_subcommand)
 
 
-@admin_verb.command("seal", cls=Verb)
+@admin_command.command("seal", cls=Command)
 @click.argument("path", type=REMOTE, metavar="FILE")
-@click.option("--discard", is_flag=True, help="End it without the records that no server has any more.")
-@click.option("--give-up", "gives_up", is_flag=True, hidden=True, help="Another word for --discard.")
-@click.option("--force", "is_forced", is_flag=True, help="With --discard: also what silent servers may have.")
+@click.option("--discard", is_flag=True, help="Close the tail, discarding records that no server has.")
+@click.option("--give-up", "gives_up", is_flag=True, hidden=True, help="Alias for --discard.")
+@click.option(
+    "--force",
+    "is_forced",
+    is_flag=True,
+    help="With --discard: also discard records that may exist on unreachable servers.",
+)
 @json_option
 @pass_cli
 def admin_seal(cli: Cli, path: str, discard: bool, gives_up: bool, is_forced: bool, as_json: bool) -> None:
-    """Seal the open tail of FILE now: what was appended lately becomes an ordinary part of it.
+    """Seal the open tail of FILE, the chunk that receives appended records.
 
-    Masters do that by themselves. Only when no server of its chain has the tail any more (their disks are gone; an
-    export was imported long after) it stays open, and FILE takes no appends. After an import all other servers are
-    searched for it first. --discard then ends it: FILE ends where it was sealed last, and records that were
-    acknowledged after that are lost; appenders that were at work begin as new ones. It is refused while a server of the
-    chain does not answer. --force then ends FILE with what a copied disk has of the tail, if one has any.
+    The masters normally seal tails automatically. A tail stays open, and FILE rejects appends, only if no server in its
+    replication chain still has it, for example after disk loss or after importing an old export. After an import, all
+    other servers are searched for the tail first.
+
+    --discard closes such a tail: FILE ends at its last sealed offset, records acknowledged after that are lost, and
+    active appenders start over as new appenders. It is refused while a server in the chain is unreachable. --force
+    overrides this and keeps any part of the tail that is found on a copied disk.
     """
     discard = discard or gives_up
     if is_forced and not discard:
-        raise click.UsageError("--force goes with --discard")
+        raise click.UsageError("--force requires --discard")
     path = cli.resolve(path)
     reply = cli.client.servers.end_tail(path, gives_up=discard, is_forced=is_forced)
     shown, chain = output.display(path), ", ".join(reply.servers)
     if as_json:
         output.print_json({"path": path, **asdict(reply)})
     elif reply.outcome == "none":
-        output.line(f"{shown} has no open tail: all that was appended is sealed")
+        output.line(f"{shown} has no open tail: all appended records are sealed")
     elif reply.outcome == "sealed":
-        output.line(f"{shown}: sealed {output.size_text(reply.length)} of {chain}")
+        output.line(f"{shown}: sealed {output.size_text(reply.length)} on {chain}")
     else:
         known = output.size_text(reply.reported_length) if reply.reported_length else "an unknown number of bytes"
-        output.line(f"{shown}: gave up {known} that were appended on {chain}; it ends where it was sealed last")
+        output.line(f"{shown}: discarded {known} appended on {chain}; the file ends at its last sealed offset")
 
 
-@admin_verb.command("repack", cls=Verb)
+@admin_command.command("repack", cls=Command)
 @click.argument("path", type=REMOTE, metavar="DIRECTORY")
 @json_option
 @pass_cli
 def admin_repack(cli: Cli, path: str, as_json: bool) -> None:
-    """Store the small files of half-empty shared chunks below DIRECTORY anew.
+    """Reclaim space by repacking small files in half-empty chunks under DIRECTORY.
 
-    Files that `put -r` packed together share chunks, and a chunk takes space until its last file is gone. Content,
-    times and replication stay; a file that somebody changes meanwhile is left alone. May be interrupted and run again.
+    `put -r` packs small files into shared chunks, and a chunk uses space until its last file is deleted. Repacking
+    preserves content, timestamps and replication, and skips files that change concurrently. It is safe to interrupt and
+    run again.
     """
     report = cli.client.repack(cli.resolve(path))
     if as_json:
@@ -94,15 +102,18 @@ def admin_repack(cli: Cli, path: str, as_json: bool) -> None:
         output.line("nothing to do: no chunk is half empty")
     else:
         moved = f"{output.count_text(report.file_count, 'file')} ({output.size_text(report.size)})"
-        left = f"; {report.conflict_count} changed meanwhile and were left" if report.conflict_count else ""
+        left = f"; skipped {report.conflict_count} that changed concurrently" if report.conflict_count else ""
         output.line(f"moved {moved} out of {output.count_text(report.chunk_count, 'half-empty chunk')}{left}")
 
 
-@admin_verb.command("masters", cls=Verb)
+@admin_command.command("masters", cls=Command)
 @json_option
 @pass_cli
 def admin_masters(cli: Cli, as_json: bool) -> None:
-    """Show each master: its role, how far it is behind the leader, its last checkpoint; exit code 1: one is silent."""
+    """Show each master's role, replication lag and last checkpoint.
+
+    Exits with 1 if a master is unreachable or there is no leader.
+    """
     nodes = _nodes(cli)
     answers = sorted(cli.client.admin.masters(), key=lambda answer: (_name(answer, nodes), answer.address))
     lead = max((a.status.commit for a in answers if a.status is not None and a.status.role == "leader"), default=None)
@@ -125,7 +136,7 @@ def admin_masters(cli: Cli, as_json: bool) -> None:
 
 
 def _nodes(cli: Cli) -> dict[str, MasterConfig]:
-    """Return the sections of masters by client address, as far as a cluster.ini tells them."""
+    """Return the masters in cluster.ini, keyed by client address; empty if there is no cluster.ini."""
     path = cli.find_config()
     return {} if path is None else {master.address: master for master in load_config(path).masters}
 
@@ -139,7 +150,7 @@ def _master_json(answer: MasterAnswer, nodes: dict[str, MasterConfig], lead: int
     status, node = answer.status, nodes.get(answer.address)
     where = {"address": answer.address, "raft_address": None if node is None else node.raft_address}
     if status is None:
-        assert answer.error is not None, "a master answers or fails"
+        assert answer.error is not None, "an answer has either a status or an error"
         return {"name": _name(answer, nodes), "role": "silent", **where, "error": answer.error.message}
     checkpoint = {
         "index": status.checkpoint_index,
@@ -158,7 +169,7 @@ def _master_json(answer: MasterAnswer, nodes: dict[str, MasterConfig], lead: int
 
 
 def _master_row(known: dict[str, Any]) -> tuple[str, ...]:
-    """Return the line of the table for what JSON tells of a master."""
+    """Convert a master's JSON description to a table row."""
     where = known["address"], known["raft_address"] or "-"
     if known["role"] == "silent":
         return known["name"], "silent", *["-"] * 9, *where
@@ -171,41 +182,41 @@ def _master_row(known: dict[str, Any]) -> tuple[str, ...]:
     return known["name"], known["role"], *numbers, leader, *kept, uptime, *where
 
 
-@admin_verb.command("transfer-leader", cls=Verb)
+@admin_command.command("transfer-leader", cls=Command)
 @click.argument("name", required=False)
 @json_option
 @pass_cli
 def admin_transfer_leader(cli: Cli, name: str | None, as_json: bool) -> None:
-    """Hand the leadership over to the master NAME, or to the one that is most caught up.
+    """Transfer leadership to master NAME (default: the most up-to-date follower).
 
-    Do it before the leader's machine is restarted: calls pause for some milliseconds, not for an election. It works
-    from anywhere, and ends when the new leader answers.
+    Run this before restarting the leader's machine: requests pause for milliseconds instead of a full election. The
+    command can be run from any client and returns when the new leader responds.
     """
     done = cli.client.admin.transfer_leadership(name)
     if as_json:
         output.print_json({"old_leader": done.old, "leader": done.new, "duration_s": round(done.duration_s, 4)})
     elif done.old == done.new:
-        output.line(f"{done.new} leads already")
+        output.line(f"{done.new} is already the leader")
     else:
-        output.line(f"{done.new} leads instead of {done.old}, after {done.duration_s * 1000:.0f} ms")
+        output.line(f"leadership transferred from {done.old} to {done.new} in {done.duration_s * 1000:.0f} ms")
 
 
-@admin_verb.command("checkpoint", cls=Verb)
+@admin_command.command("checkpoint", cls=Command)
 @click.argument("name", required=False)
-@click.option("--all", "is_all", is_flag=True, help="Every master, one after another.")
+@click.option("--all", "is_all", is_flag=True, help="Checkpoint every master in turn.")
 @json_option
 @pass_cli
 def admin_checkpoint(cli: Cli, name: str | None, is_all: bool, as_json: bool) -> None:
-    """Let the master NAME (the leader without one) write a checkpoint now, and wait for its end.
+    """Write a checkpoint on master NAME (default: the leader) and wait for it.
 
-    Masters do this by themselves now and then; a fresh checkpoint makes the next start quicker.
+    Masters write checkpoints periodically. A recent checkpoint shortens the next startup.
     """
     if name is not None and is_all:
-        raise click.UsageError("give a NAME or --all, not both")
+        raise click.UsageError("specify NAME or --all, not both")
     nodes, failures = _nodes(cli), cli.failures()
     written: list[dict[str, Any]] = []
     masters = {_name(answer, nodes): answer for answer in cli.client.admin.masters()}
-    for master in sorted(masters) if is_all else [_chosen(masters, name)]:
+    for master in sorted(masters) if is_all else [_select_master(masters, name)]:
         with failures.catch():
             checkpoint = cli.client.admin.write_checkpoint(masters[master].address)
             duration_s = round(checkpoint.duration_s, 3)
@@ -218,28 +229,29 @@ def admin_checkpoint(cli: Cli, name: str | None, is_all: bool, as_json: bool) ->
     failures.finish()
 
 
-def _chosen(masters: dict[str, MasterAnswer], name: str | None) -> str:
-    """Return the name of the master that is meant: the leader when none is given."""
+def _select_master(masters: dict[str, MasterAnswer], name: str | None) -> str:
+    """Validate and return `name`, or return the leader's name if it is None."""
     if name is None:
         leaders = [known for known, one in masters.items() if one.status is not None and one.status.role == "leader"]
         if not leaders:
-            raise InvalidArgument("no master leads at this moment: say which one by its NAME, or --all")
+            raise InvalidArgument("there is currently no leader; specify NAME or --all")
         return max(leaders, key=lambda known: masters[known].rank)
     if name not in masters:
-        raise InvalidArgument(f"there is no master {name!r}; there are {', '.join(sorted(masters))}")
+        raise InvalidArgument(f"unknown master {name!r}; known masters: {', '.join(sorted(masters))}")
     return name
 
 
-@admin_verb.command("export", cls=Verb)
+@admin_command.command("export", cls=Command)
 @click.argument("file", required=False, default="-", type=click.Path(dir_okay=False))
-@click.option("-f", "--force", is_flag=True, help="Replace FILE.")
-@click.option("--folder", "data_dir", type=DATA_DIR, metavar="DATA_DIR", help=OF_FOLDER)
+@click.option("-f", "--force", is_flag=True, help="Overwrite FILE if it exists.")
+@click.option("--folder", "data_dir", type=DATA_DIR, metavar="DATA_DIR", help=DATA_DIR_HELP)
 @pass_cli
 def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> None:
-    """Write the masters' whole state of one instant to FILE (- or nothing: stdout) as JSON lines.
+    """Export a consistent copy of the cluster's metadata to FILE as JSON lines.
 
-    Names, extents, the chunk map, servers, trash and sessions: all but the bytes of chunks. The last line has counts
-    and a checksum of the others. The leader goes on working meanwhile.
+    FILE defaults to `-` (stdout). The export contains the namespace, extents, chunk map, servers, trash and sessions,
+    but no chunk data. Its last line has record counts and a checksum. The leader keeps serving requests during the
+    export.
     """
     from dfs.master.export import export_lines
     from dfs.master.raft_state import MasterState
@@ -256,9 +268,9 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
         if data_dir is None:
             folder = Path(file).parent if is_file else None
             try:
-                fetched = stack.enter_context(tempfile.TemporaryFile(dir=folder))  # without a name: nothing stays of it
+                fetched = stack.enter_context(tempfile.TemporaryFile(dir=folder))  # unlinked, so nothing is left behind
             except OSError as error:
-                raise local_error(error, "make", file) from None
+                raise local_error(error, "create", file) from None
             cli.client.admin.fetch_state(cast(BinaryIO, fetched))
             fetched.flush()
             index = verify_checkpoint(_rewound_path(fetched.fileno())).index
@@ -285,7 +297,7 @@ def _rewound_path(fd: int) -> Path:
 
 @contextlib.contextmanager
 def _export_target(file: str) -> Iterator[BinaryIO]:
-    """Yield stdout, or a file that appears under its name when all is written."""
+    """Yield stdout, or a temporary file that is renamed to `file` on success."""
     if file == "-":
         sys.stdout.flush()
         yield sys.stdout.buffer
@@ -295,16 +307,17 @@ def _export_target(file: str) -> Iterator[BinaryIO]:
         yield stream
 
 
-@admin_verb.command("import", cls=Verb)
+@admin_command.command("import", cls=Command)
 @click.argument("file", type=click.Path(dir_okay=False))
-@click.option("--name", "names", multiple=True, metavar="NAME", help="Only this master's (repeatable; else all).")
+@click.option(
+    "--name", "names", multiple=True, metavar="NAME", help="Import only for this master (repeatable; default: all)."
+)
 @pass_cli
 def admin_import(cli: Cli, file: str, names: tuple[str, ...]) -> None:
-    """Put the exported state FILE into the empty data directories of masters that do not run.
+    """Import the metadata export FILE into the empty data directories of stopped masters.
 
-    Every master of the cluster must get the same FILE before any of them is started: on one machine that is one call,
-    on many machines one call on each with its --name. Nothing is written unless FILE is whole and sound and every
-    data directory is empty.
+    Import the same FILE for every master before starting any of them. If the masters are on different machines, run the
+    command on each with --name. Nothing is written unless FILE is complete and valid and every data directory is empty.
     """
     from dfs.master.export import check_empty, install, load_export
 
@@ -327,38 +340,38 @@ def admin_import(cli: Cli, file: str, names: tuple[str, ...]) -> None:
         output.line(f"{master.name}: {output.size_text(size)} in {output.display(str(master.data_dir))}")
     others = [master.name for master in config.masters if master not in masters]
     if others:
-        output.line(f"import the same file for {', '.join(others)}, too, before any master is started")
+        output.line(f"import the same file for {', '.join(others)} before starting any master")
     else:
         output.line("start the masters: `dfs up`, or `dfs master --name NAME` on each machine")
 
 
-@admin_verb.command("finish-upgrade", cls=Verb)
-@click.option("--plan", "is_plan", is_flag=True, help="Only tell who is missing, and what would be done.")
+@admin_command.command("finish-upgrade", cls=Command)
+@click.option("--plan", "is_plan", is_flag=True, help="Only show which nodes are not ready and what would be done.")
 @json_option
 @pass_cli
 def admin_finish_upgrade(cli: Cli, is_plan: bool, as_json: bool) -> None:
-    """Let the cluster use what is new, once all masters and chunk servers run the new program.
+    """Raise the cluster's feature level after all nodes have been upgraded.
 
-    Until then nothing is written that the older program cannot read, so each node can be rolled back. After it older
-    programs refuse to start: there is no way back. Nothing is done while a node is missing: one that runs an older
-    program, or was not heard. Exit code 1: some are missing.
+    Until then, the cluster writes only what the previous version can read, so any node can be rolled back. This step is
+    irreversible: older versions refuse to start afterwards. If a node runs an older version or has not reported,
+    nothing is changed and the exit code is 1.
     """
     admin = cli.client.admin
     try:
         reply = before = admin.finish_upgrade(is_plan=True)
         if not is_plan and not _is_finished(before):
             if not as_json and not before.missing:
-                output.line(f"raising the cluster from level {before.level} to {before.newest}; {NO_WAY_BACK}")
+                output.line(f"raising the feature level from {before.level} to {before.newest}; {IRREVERSIBLE}")
             deadline = Deadline.after(cli.timeout_s or UPGRADE_WAIT_S)
             reply = admin.finish_upgrade()
             while reply.level >= reply.newest and reply.missing and not deadline.has_passed:
-                reply = admin.finish_upgrade()  # which waits a little
+                reply = admin.finish_upgrade()  # blocks briefly, so this is not a busy loop
     except VersionMismatch:
         raise
     except (Unsupported, ProtocolError) as error:
         raise Unsupported(
-            "the leader runs an older program, which cannot finish an upgrade: upgrade every master first (`dfs doctor`"
-            f" names the older ones); it said: {error.message}"
+            "the leader runs an older version that cannot finish an upgrade; upgrade every master first (`dfs"
+            f" doctor` lists the outdated ones); the leader replied: {error.message}"
         ) from None
     if as_json:
         output.print_json({**asdict(reply), "is_finished": _is_finished(reply), "is_plan": is_plan})
@@ -374,28 +387,28 @@ def _is_finished(reply: FinishUpgradeReply) -> bool:
 
 def _upgrade_lines(before: FinishUpgradeReply, reply: FinishUpgradeReply, *, is_plan: bool) -> Iterator[str]:
     if reply.level > before.level:
-        yield f"the cluster is at level {reply.level} now"
+        yield f"the cluster is now at feature level {reply.level}"
     if _is_finished(before):
-        yield f"nothing is to be done: the cluster is at level {reply.level}, the newest that its programs know"
+        yield f"nothing to do: the cluster is at feature level {reply.level}, the highest that its nodes support"
     elif _is_finished(reply):
         yield "the upgrade is finished"
     elif reply.level >= reply.newest:
         names = output.display(", ".join(reply.missing))
-        yield f"the upgrade is not finished yet: level {reply.level} is not known to be on the disk of {names}"
+        yield f"the upgrade is not finished yet: feature level {reply.level} is not confirmed on disk by {names}"
         yield (
-            "start what does not run with the new program, never with an older one: that would wait for the others in"
-            " vain; then `dfs admin finish-upgrade` again, which goes on from here"
+            "start any stopped node with the new version (an older version would wait for the others"
+            " forever), then run `dfs admin finish-upgrade` again to resume"
         )
     elif reply.missing:
         count = output.count_text(len(reply.missing), "node")
-        yield f"the upgrade cannot be finished yet: {count} missing (older program, or not heard)"
+        yield f"the upgrade cannot be finished yet: {count} not ready (older version, or not reporting)"
         yield from (f"  {output.display(name)}" for name in reply.missing)
         yield (
-            "upgrade and start them, then try again; `dfs admin remove NAME` forgets a chunk server that is gone for"
-            " good"
+            "upgrade and start them, then try again; use `dfs admin remove NAME` for a chunk server that is"
+            " permanently gone"
         )
     elif is_plan:
-        levels = f"from level {reply.level} to {reply.newest}"
-        yield f"all nodes can follow: `dfs admin finish-upgrade` raises the cluster {levels}; {NO_WAY_BACK}"
+        levels = f"from {reply.level} to {reply.newest}"
+        yield f"all nodes are ready: `dfs admin finish-upgrade` raises the feature level {levels}; {IRREVERSIBLE}"
     else:
-        yield "the upgrade is not finished, though no node is missing: try again, and look with `dfs doctor`"
+        yield "the upgrade is not finished although all nodes are ready; try again, or run `dfs doctor`"

@@ -1,4 +1,4 @@
-"""The verb `admin report`: the whole cluster in the manner of `hdfs dfsadmin -report`."""
+"""The `admin report` command, modelled on `hdfs dfsadmin -report`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 
 from dfs.cli.cluster.status import healing_json, healing_lines, mode_text, server_json
 from dfs.cli.context import Cli
-from dfs.cli.group import Verb, json_option, pass_cli
+from dfs.cli.group import Command, json_option, pass_cli
 from dfs.cli.output import count_text, display, duration_text, fields, line, local_time, print_json, size_text, utc_time
 from dfs.client.servers import room
 from dfs.net.messages import GetClusterStatusReply
@@ -20,15 +20,15 @@ from dfs.net.parts import MasterStatus, ServerLoad, ServerStatus
 _LABEL_WIDTH: Final = 26
 
 
-@click.command("report", cls=Verb)
-@click.option("-live", "--live", "only_live", is_flag=True, help="Only servers that are not dead.")
-@click.option("-dead", "--dead", "only_dead", is_flag=True, help="Only servers that are dead.")
+@click.command("report", cls=Command)
+@click.option("-live", "--live", "only_live", is_flag=True, help="List only live servers.")
+@click.option("-dead", "--dead", "only_dead", is_flag=True, help="List only dead servers.")
 @json_option
 @pass_cli
 def admin_report(cli: Cli, only_live: bool, only_dead: bool, as_json: bool) -> None:
-    """Show the space of the cluster, and of each chunk server its state, disks, work and scrubbing."""
+    """Show cluster capacity and each chunk server's state, disks, load and scrub progress."""
     if only_live and only_dead:
-        raise click.UsageError("give --live or --dead, not both")
+        raise click.UsageError("specify --live or --dead, not both")
     status, report = cli.client.cluster_status(), cli.client.inspection.report()
     masters = cli.client.master_statuses()
     loads = {load.server_id: load for load in report.loads}
@@ -96,7 +96,7 @@ def _free_text(free: int, capacity: int) -> str:
 
 def _server_rows(server: ServerStatus, load: ServerLoad | None) -> Iterator[tuple[str, str]]:
     age_s = server.heartbeat_age_s
-    heard = "this leader never heard it" if age_s < 0 else f"heartbeat {duration_text(age_s)} ago"
+    heard = "no heartbeat since the last election" if age_s < 0 else f"heartbeat {duration_text(age_s)} ago"
     yield "State", f"{mode_text(server)}, {heard}"
     yield "Capacity", size_text(server.capacity)
     yield "Free for chunks", _free_text(server.free, server.capacity)

@@ -1,4 +1,4 @@
-"""The verb `chaos`: break a cluster on purpose within safe bounds, and judge whether it kept its promises."""
+"""The `chaos` command: inject bounded faults into a cluster and check its guarantees."""
 
 from __future__ import annotations
 
@@ -13,49 +13,86 @@ from dfs.cli import output
 from dfs.cli.cluster.admin_servers import Duration
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError
-from dfs.cli.group import F, Subverbs, Verb, json_option, pass_cli
+from dfs.cli.group import Command, F, SubcommandGroup, json_option, pass_cli
 from dfs.cli.quantities import Count
 
 if TYPE_CHECKING:
     from dfs.chaos.session import Wishes
 
-EXIT_REFUSED: Final = 2  # nothing was broken and nothing judged, or the run could not conclude
+EXIT_REFUSED: Final = 2  # the run was refused before any fault, or was inconclusive
 DURATION_S_MAX: Final = 3600.0
 OUTAGE_S_MAX: Final = 120.0
 
 
-@click.group("chaos", cls=Subverbs)
-def chaos_verb() -> None:
-    """Break a cluster on purpose, within safe bounds, and judge whether it kept every promise."""
+@click.group("chaos", cls=SubcommandGroup)
+def chaos_command() -> None:
+    """Inject bounded faults into a cluster and check that its guarantees hold."""
 
 
 def _scenario_options(function: F) -> F:
-    """Add the options that decide what is broken."""
+    """Add the options that define the fault scenario."""
     for option in reversed(
         (
-            click.option("--throw-away", is_flag=True, help="Start a temporary cluster for it, and remove that after."),
-            click.option("--for", "duration_s", type=Duration(), default=60.0, metavar="TIME", help="How long (60s)."),
-            click.option("--seed", type=Count(0), help="The plan follows from it (drawn)."),
+            click.option("--throw-away", is_flag=True, help="Run on a temporary cluster and delete it afterwards."),
+            click.option(
+                "--for",
+                "duration_s",
+                type=Duration(),
+                default=60.0,
+                metavar="TIME",
+                help="Duration of the run (default 60s).",
+            ),
+            click.option("--seed", type=Count(0), help="Seed for the fault schedule (default: random)."),
             click.option(
                 "--fault",
                 "faults",
                 multiple=True,
                 metavar="KIND",
-                help="Only this kind, as kill-leader (repeatable; else all that can be done).",
+                help="Inject only this kind of fault, such as kill-leader (repeatable; default: all available).",
             ),
-            click.option("--outage-min", type=Duration(), default=1.0, metavar="TIME", help="A fault stands (1s)"),
-            click.option("--outage-max", type=Duration(), default=5.0, metavar="TIME", help="to so long (5s)."),
             click.option(
-                "--servers-down", type=click.IntRange(1, 16), default=1, help="Chunk servers away at once at most (1)."
+                "--outage-min",
+                type=Duration(),
+                default=1.0,
+                metavar="TIME",
+                help="Shortest duration of a fault (default 1s).",
             ),
-            click.option("--node", "names", multiple=True, metavar="NAME", help="Break only this one (repeatable)."),
-            click.option("--pid", "pids", multiple=True, metavar="NAME=PID", help="A daemon here, to be paused."),
-            click.option("--systemd", is_flag=True, help="Break the units dfs-master@, dfs-chunk@ of this machine."),
-            click.option("--stop-command", default="", metavar="COMMAND", help="Stops a daemon: 'ssh {host} …{name}'."),
-            click.option("--start-command", default="", metavar="COMMAND", help="Starts it again."),
-            click.option("--kill-command", default="", metavar="COMMAND", help="Kills it, as a crash would."),
-            click.option("--pause-command", default="", metavar="COMMAND", help="Pauses it."),
-            click.option("--resume-command", default="", metavar="COMMAND", help="Resumes it."),
+            click.option(
+                "--outage-max",
+                type=Duration(),
+                default=5.0,
+                metavar="TIME",
+                help="Longest duration of a fault (default 5s).",
+            ),
+            click.option(
+                "--servers-down",
+                type=click.IntRange(1, 16),
+                default=1,
+                help="Maximum number of chunk servers down at the same time (default 1).",
+            ),
+            click.option("--node", "names", multiple=True, metavar="NAME", help="Target only this node (repeatable)."),
+            click.option(
+                "--pid",
+                "pids",
+                multiple=True,
+                metavar="NAME=PID",
+                help="Process ID of a local daemon that may be paused.",
+            ),
+            click.option("--systemd", is_flag=True, help="Target the local dfs-master@ and dfs-chunk@ systemd units."),
+            click.option(
+                "--stop-command",
+                default="",
+                metavar="COMMAND",
+                help="Command that stops a daemon, such as 'ssh {host} …{name}'.",
+            ),
+            click.option("--start-command", default="", metavar="COMMAND", help="Command that starts a daemon."),
+            click.option(
+                "--kill-command", default="", metavar="COMMAND", help="Command that kills a daemon to simulate a crash."
+            ),
+            click.option("--pause-command", default="", metavar="COMMAND", help="Command that pauses a daemon."),
+            click.option(
+                "--resume-command", default="", metavar="COMMAND", help="Command that resumes a paused daemon."
+            ),
         )
     ):
         function = option(function)
@@ -65,19 +102,19 @@ def _scenario_options(function: F) -> F:
 # --- plan, run
 
 
-@chaos_verb.command("plan", cls=Verb)
+@chaos_command.command("plan", cls=Command)
 @_scenario_options
 @json_option
 @pass_cli
 def chaos_plan(cli: Cli, /, as_json: bool, **options: Any) -> None:
-    """Print what `dfs chaos run` would do: times, targets, exact signals and commands. Nothing is touched.
+    """Print the faults that `dfs chaos run` would inject, without injecting them.
 
-    Whoever leads when a fault strikes is the leader then, so names are those of this moment. Ends with 2 when the run
-    would be refused now.
+    The plan lists times, targets, signals and commands. It names the current leader; a real run targets whichever
+    master is the leader at the time of the fault. Exits with 2 if the run would be refused.
     """
     from dfs.chaos.session import plan
 
-    found = plan(_wishes(cli, options))
+    found = plan(_scenario(cli, options))
     if as_json:
         output.print_json(found.as_json())
     else:
@@ -87,29 +124,31 @@ def chaos_plan(cli: Cli, /, as_json: bool, **options: Any) -> None:
         raise click.exceptions.Exit(EXIT_REFUSED)
 
 
-@chaos_verb.command("run", cls=Verb)
+@chaos_command.command("run", cls=Command)
 @_scenario_options
-@click.option("--dry-run", is_flag=True, help="As `dfs chaos plan`.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--report", "folder", type=click.Path(file_okay=False), metavar="DIR", help="Where the report goes.")
+@click.option("--dry-run", is_flag=True, help="Same as `dfs chaos plan`.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--report", "folder", type=click.Path(file_okay=False), metavar="DIR", help="Write the report to DIR.")
 @json_option
 @pass_cli
 def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, folder: str | None, **options: Any) -> None:
-    """Break the cluster by plan while clients work in a directory of their own, heal it, and judge.
+    """Inject faults under a test workload, let the cluster recover, and check the results.
 
-    Daemons are killed, paused and restarted: those of `dfs up` on this machine, or those that --pid, --systemd or the
-    command options reach. At most one master and --servers-down chunk servers are away at any moment. Users' files are
-    never touched. The run begins on a healthy cluster only, and stops and undoes all at once when anything that it did
-    not break is not well, at Ctrl-C and at SIGTERM. Should it be killed itself, `dfs chaos undo` undoes the rest.
+    The run kills, pauses and restarts the daemons started by `dfs up` on this machine, or those reachable through
+    --pid, --systemd or the command options. At most one master and --servers-down chunk servers are down at a time. The
+    workload uses its own directory and never touches your files.
 
-    On a --throw-away cluster disks are wiped, too, and filled where this user may mount.
+    The run starts only on a healthy cluster. It stops and reverts all faults immediately on Ctrl-C, on SIGTERM, or if
+    anything fails that it did not target. If the run itself is killed, use `dfs chaos undo`.
 
-    Ends with 0: every promise held, 1: one was broken, 2: refused, or nothing can be concluded.
+    On a --throw-away cluster, the run also wipes disks, and fills them if you are allowed to mount file systems.
+
+    Exit codes: 0 all guarantees held, 1 a guarantee was violated, 2 refused or inconclusive.
     """
     from dfs.chaos import report as reports
     from dfs.chaos import session
 
-    wishes = _wishes(cli, options)
+    wishes = _scenario(cli, options)
     if dry_run:
         click.get_current_context().invoke(chaos_plan, as_json=as_json, **options)
         return
@@ -141,29 +180,33 @@ def _print(lines: Iterable[str]) -> None:
 
 def _confirm(found: Any) -> None:
     if not sys.stdin.isatty():
-        raise LocalError("refused: nobody is there to be asked; look at `dfs chaos plan`, then use --yes", EXIT_REFUSED)
+        raise LocalError(
+            "refused: no terminal to ask for confirmation; review `dfs chaos plan`, then use --yes", EXIT_REFUSED
+        )
     for text in found.summary():
         click.echo(output.escape_controls(text), err=True)
-    if not click.confirm("Break it?", err=True):
-        raise LocalError("refused: not confirmed; nothing was touched", EXIT_REFUSED)
+    if not click.confirm("Inject these faults?", err=True):
+        raise LocalError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 
 
-def _wishes(cli: Cli, options: dict[str, Any]) -> Wishes:
+def _scenario(cli: Cli, options: dict[str, Any]) -> Wishes:
     from dfs.chaos.nodes import Commands
     from dfs.chaos.scenario import KINDS
     from dfs.chaos.session import Wishes
 
     unknown = [kind for kind in options["faults"] if kind not in KINDS]
     if unknown:
-        raise click.UsageError(f"there is no fault {unknown[0]!r}; there are {', '.join(KINDS)}")
+        raise click.UsageError(f"unknown fault {unknown[0]!r}; valid faults: {', '.join(KINDS)}")
     outage_s = (options["outage_min"], options["outage_max"])
     if not 0 < outage_s[0] <= outage_s[1] <= OUTAGE_S_MAX:
-        raise click.UsageError(f"a fault stands --outage-min to --outage-max, more than 0 and up to {OUTAGE_S_MAX:g} s")
+        raise click.UsageError(f"outage durations must satisfy 0 < --outage-min <= --outage-max <= {OUTAGE_S_MAX:g} s")
     if not 0 < options["duration_s"] <= DURATION_S_MAX:
-        raise click.UsageError(f"--for is more than 0 and up to {DURATION_S_MAX:g} s")
+        raise click.UsageError(f"--for must be greater than 0 and at most {DURATION_S_MAX:g} s")
     others = ("names", "pids", "systemd", "stop_command", "start_command", "kill_command", "pause_command")
     if options["throw_away"] and any(options[key] for key in (*others, "resume_command")):
-        raise click.UsageError("--throw-away brings its own daemons; it goes with none of the options that name them")
+        raise click.UsageError(
+            "--throw-away starts its own daemons and cannot be combined with options that select daemons"
+        )
     return Wishes(
         config=None if options["throw_away"] else cli.cluster_config(),
         duration_s=options["duration_s"],
@@ -182,21 +225,21 @@ def _wishes(cli: Cli, options: dict[str, Any]) -> Wishes:
 def _pid(text: str) -> tuple[str, int]:
     name, _, pid = text.partition("=")
     if not name or not pid.isdecimal():
-        raise click.UsageError(f"--pid takes NAME=PID, as m1=1234, not {text!r}")
+        raise click.UsageError(f"--pid expects NAME=PID, such as m1=1234, not {text!r}")
     return name, int(pid)
 
 
 # --- undo, report
 
 
-@chaos_verb.command("undo", cls=Verb)
+@chaos_command.command("undo", cls=Command)
 @click.option("--list", "is_list", is_flag=True, help="Only list what would be undone.")
 @json_option
 def chaos_undo(is_list: bool, as_json: bool) -> None:
-    """Undo what runs of this user that died have left: start or resume daemons, remove what the run made.
+    """Clean up after your killed chaos runs: restart or resume daemons and remove test data.
 
-    A run undoes everything by itself, whatever ends it; only one that was killed with -9, or whose machine went down,
-    needs this. Doing it again does no harm. Ends with 1 when something could not be undone: it stays noted.
+    A run normally cleans up after itself. This command is needed only after SIGKILL or a machine crash, and is
+    idempotent. Exits with 1 if a step fails; that step stays recorded for the next attempt.
     """
     from dfs.chaos.session import undo_unfinished
 
@@ -211,14 +254,17 @@ def chaos_undo(is_list: bool, as_json: bool) -> None:
         if not found:
             output.line("nothing is left to undo")
     if any(one.failed for one in found):
-        raise LocalError("not all could be undone; mend what is said above, then run `dfs chaos undo` again")
+        raise LocalError("some steps could not be undone; fix the errors above, then run `dfs chaos undo` again")
 
 
-@chaos_verb.command("report", cls=Verb)
-@click.argument("folder", type=click.Path(file_okay=False))
+@chaos_command.command("report", cls=Command)
+@click.argument("folder", metavar="DIRECTORY", type=click.Path(file_okay=False))
 @json_option
 def chaos_report(folder: str, as_json: bool) -> None:
-    """Print the report that a run left in the local FOLDER, and draw its timeline anew; ends as that run did."""
+    """Print the report saved in the local DIRECTORY and redraw its timeline.
+
+    The exit code is that of the original run.
+    """
     from dfs.chaos import report
 
     found = report.load(Path(folder))

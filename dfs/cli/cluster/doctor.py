@@ -1,6 +1,6 @@
-"""The verb `doctor`: a check-up of configuration, machine and cluster, as far as they can be reached.
+"""The `doctor` command: diagnose the configuration, the local machine and the cluster.
 
-dfs.local has the judgements (`*_findings`), and how this machine is measured (`machine`).
+The checks are in `dfs.local`: the `*_findings` modules evaluate what `machine` measures.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ import click
 
 from dfs import __version__
 from dfs.cli import exit_codes, output
-from dfs.cli.cluster.status import ask_masters, is_excused, last_words_here
+from dfs.cli.cluster.status import ask_masters, is_intentionally_offline, last_words_here
 from dfs.cli.context import Cli, default_config
-from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.client import DfsClient
 from dfs.clock import Deadline
 from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
@@ -33,26 +33,26 @@ from dfs.net.auth import ClusterKey
 from dfs.net.parts import MasterStatus
 from dfs.net.stream import SocketStream
 
-NODE_TIMEOUT_S: Final = 3.0  # for one node to answer; all are asked at once
-CONNECTIONS_MAX: Final = 64  # ports tried at the same time
+NODE_TIMEOUT_S: Final = 3.0  # per node; all nodes are queried concurrently
+CONNECTIONS_MAX: Final = 64  # concurrent connection attempts
 
 _COLOUR: Final = {Level.OK: "good", Level.WARN: "doubtful", Level.FAIL: "bad"}
 
 
-@verb("doctor")
+@command("doctor")
 @click.option("-q", "--quiet", is_flag=True, help="Show warnings and failures only.")
-@click.option("--strict", is_flag=True, help="End with 1 for warnings, too.")
-@click.option("--offline", is_flag=True, help="Look at the configuration and this machine only.")
+@click.option("--strict", is_flag=True, help="Exit with 1 on warnings as well as failures.")
+@click.option("--offline", is_flag=True, help="Check only the configuration and this machine.")
 @json_option
 @pass_cli
-def doctor_verb(cli: Cli, quiet: bool, strict: bool, offline: bool, as_json: bool) -> None:
-    """Check configuration, secret, disks, limits and clocks, and the whole cluster as far as it answers.
+def doctor_command(cli: Cli, quiet: bool, strict: bool, offline: bool, as_json: bool) -> None:
+    """Check the configuration, secret, disks, limits, clocks and all reachable nodes.
 
-    Useful when nothing runs, too. Disks and limits are looked at on this machine: run it on every one. Each finding is
-    OK, WARN or FAIL, and says why it matters and what to do. Ends with 1 when something fails.
+    This also works while the cluster is down. Disks and limits are checked locally, so run it on every machine. Each
+    finding is OK, WARN or FAIL; problems come with their impact and a suggested fix. Exits with 1 if a check fails.
     """
     findings: list[dict[str, Any]] = []
-    for finding in _check_up(cli, offline=offline):
+    for finding in _run_checks(cli, offline=offline):
         texts = {"why": finding.why or None, "todo": finding.todo or None}
         findings.append({"level": finding.level.value, **output.fields(finding, "topic where what"), **texts})
         if not as_json and not (quiet and finding.level is Level.OK):
@@ -71,7 +71,7 @@ def _show(finding: Finding) -> None:
     level = f"{finding.level.value:<4}"
     where, what = output.escape_controls(finding.where), output.escape_controls(finding.what)
     text = f"{level}  {finding.topic:<8}  {where}: {what}"
-    if finding.level is Level.OK:  # others may hold commands
+    if finding.level is Level.OK:  # warnings and failures may contain commands, which must not be wrapped
         text = output.sentence(text, 16)
     output.line(output.coloured(level, _COLOUR[finding.level]) + text.removeprefix(level))
     if finding.why:
@@ -80,40 +80,40 @@ def _show(finding: Finding) -> None:
         output.line(f"      do:  {finding.todo}")
 
 
-def _check_up(cli: Cli, *, offline: bool) -> Iterator[Finding]:
-    """Yield findings from the ground up: what cannot be looked at because of an earlier one is left out."""
+def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
+    """Yield findings in dependency order, skipping checks that an earlier failure makes impossible."""
     config: ClusterConfig | None = None
     path = cli.find_config()
     try:
         config = cli.cluster_config()
     except DfsError as error:
         if path is None and cli.settings.masters:
-            yield ok("config", str(cli.settings_path), "the settings name the masters; there is no cluster.ini here")
+            yield ok("config", str(cli.settings_path), "no cluster.ini; using the master addresses from your settings")
         elif path is None and (config := _unstarted()) is not None:
-            yield _judge_unstarted(config)
-            offline = True  # at its addresses another cluster may be
+            yield _unstarted_finding(config)
+            offline = True  # a different cluster may be listening on its addresses
         elif path is None:
-            yield fail("config", "cluster.ini", error.message, "commands find no cluster", "`dfs up`")
+            yield fail("config", "cluster.ini", error.message, "commands cannot find a cluster", "`dfs up`")
             return
         else:
-            why = "no daemon starts with it, and no client finds the cluster"
-            todo = "correct it: the message names file, section and key"
+            why = "daemons cannot start and clients cannot find the cluster"
+            todo = "fix the file, section and key named in the message"
             yield fail("config", str(path), error.message, why, todo)
             return
     if config is not None:
         yield from judge_config(config)
-    is_let_in = True
+    has_valid_secret = True
     for finding in _check_secret(cli, config):
-        is_let_in = is_let_in and finding.level is not Level.FAIL
+        has_valid_secret = has_valid_secret and finding.level is not Level.FAIL
         yield finding
     if config is not None:
         yield from judge_machine(look_at_machine(config), config)
-    if is_let_in and not offline:
+    if has_valid_secret and not offline:
         yield from _check_cluster(cli, config)
 
 
 def _unstarted() -> ClusterConfig | None:
-    """Return what the default cluster.ini says, when there is one: a `dfs up` that failed leaves it behind."""
+    """Load the default cluster.ini, which a failed `dfs up` leaves behind; return None if it is missing or invalid."""
     try:
         path = default_config()
         return load_config(path) if path.exists() else None
@@ -121,12 +121,12 @@ def _unstarted() -> ClusterConfig | None:
         return None
 
 
-def _judge_unstarted(config: ClusterConfig) -> Finding:
-    """Say that no cluster is known, and what keeps `dfs up` from starting the one that it would start."""
+def _unstarted_finding(config: ClusterConfig) -> Finding:
+    """Report that no cluster is selected, and what prevents `dfs up` from starting the default one."""
     obstacle = LocalCluster(config).obstacle()
-    what = "no cluster is known: `dfs up` has not started the one of this file" + (f": {obstacle}" if obstacle else "")
-    why = "commands go to a cluster that has run once, or that --config, DFS_CONFIG or `dfs config` names"
-    todo = f"{'do what the reason says, then ' if obstacle else ''}`dfs up`"
+    what = "no cluster is selected: `dfs up` has not started this one" + (f": {obstacle}" if obstacle else "")
+    why = "commands use the last cluster started by `dfs up`, or the one given by --config, DFS_CONFIG or `dfs config`"
+    todo = f"{'fix the problem above, then run ' if obstacle else ''}`dfs up`"
     return fail("config", str(config.source), what, why, todo)
 
 
@@ -143,9 +143,9 @@ def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
         is_edited = path.read_bytes().startswith(BYTE_ORDER_MARKS)
     except DfsError as caught:
         error = caught
-    if error is not None and (hint := cli.way_out_of_folder()):
-        why = "commands that are typed here go to its cluster"
-        yield warn("config", "cluster.ini", "it is not that of your settings", why, hint)
+    if error is not None and (hint := cli.local_config_hint()):
+        why = "commands run in this directory use its cluster"
+        yield warn("config", "cluster.ini", "differs from the cluster.ini in your settings", why, hint)
     is_folder_open = is_writable_by_others(path.parent)
     yield from judge_secret(str(path), error, is_folder_open=is_folder_open, is_edited=is_edited)
 
@@ -154,15 +154,15 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     client = cli.client
     masters, silent, asked_ms = ask_masters(client, config)
     if not masters and (hint := cli.way_to_own_cluster()):
-        what = "no master answers, and this machine has a cluster of its own"
-        yield warn("config", str(cli.settings_path), what, "commands go where your settings lead", hint)
+        what = "no master answers, but this machine has its own cluster"
+        yield warn("config", str(cli.settings_path), what, "commands use the cluster in your settings", hint)
     unlisted = _unlisted_leader(client, masters)
     last_words = last_words_here(config)
     rafts: dict[str, DfsError | None] = {}
     if config is not None:
         nodes = {node.name: node.address for node in config.nodes.values()}
         pongs = client.inspection.ping(nodes.values(), NODE_TIMEOUT_S)
-        names, excused = {master.name for master in config.masters}, _excused(client, masters)
+        names, excused = {master.name for master in config.masters}, _intentionally_offline(client, masters)
         answers = {
             name: pong if pong.error is None else replace(pong, role="master" if name in names else "chunk")
             for name, pong in zip(nodes, pongs, strict=True)
@@ -188,30 +188,32 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     yield from judge_state(masters, asked_ms, status, config)
 
 
-def _excused(client: DfsClient, masters: Sequence[MasterStatus]) -> frozenset[str]:
-    """Return the chunk servers whose silence is what an administrator wants: nobody is to start them."""
+def _intentionally_offline(client: DfsClient, masters: Sequence[MasterStatus]) -> frozenset[str]:
+    """Return the chunk servers that are intentionally offline and should not be reported as down."""
     if any(master.leader for master in masters):
         with contextlib.suppress(DfsError):
-            return frozenset(server.info.name for server in client.cluster_status().servers if is_excused(server))
+            return frozenset(
+                server.info.name for server in client.cluster_status().servers if is_intentionally_offline(server)
+            )
     return frozenset()
 
 
 def _unlisted_leader(client: DfsClient, masters: Sequence[MasterStatus]) -> str:
-    """Return the name of a leader that works at an address which this program was not told; "" when there is none."""
+    """Return the leader's name if its address is missing from this client's configuration, else an empty string."""
     if any(master.role == "leader" for master in masters) or not any(master.leader for master in masters):
         return ""
     try:
-        client.cluster_status()  # the masters that answered say where it is
+        client.cluster_status()  # follows the followers' redirect to the leader
     except DfsError:
         return ""
     now = [answer for answer in client.master_statuses() if isinstance(answer, MasterStatus)]
     if any(master.role == "leader" for master in now):
-        return ""  # it was an election
+        return ""  # an election was in progress
     return next((master.leader for master in now if master.leader), "")
 
 
 def _reach(addresses: dict[str, str]) -> dict[str, DfsError | None]:
-    """Return by name why a port takes no connection, None when it does."""
+    """Try to connect to each address; return the error, or None on success, keyed by node name."""
 
     def reach(address: str) -> DfsError | None:
         try:

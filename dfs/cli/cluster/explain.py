@@ -1,4 +1,4 @@
-"""The verb `explain`: the story of a path in words. `dfs.cli.cluster.explanation` has the sentences."""
+"""The `explain` command: describe the storage state of a path. `explanation.py` generates the text."""
 
 from __future__ import annotations
 
@@ -12,25 +12,24 @@ from dfs.cli import exit_codes, output
 from dfs.cli.cluster import explanation
 from dfs.cli.cluster.fsck import full_path
 from dfs.cli.context import Cli
-from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.client.fsck import ChunkVerdict, Totals, is_file_healthy, judge_chunk
 from dfs.errors import NotADirectory, NotFound
 from dfs.net.parts import FileStatus, Kind, TrashEntry
 
-TRASHED_KEPT_MAX: Final = 5  # deletions of one path that are told
-ENDANGERED_MAX: Final = 8  # files of a directory that are named
+TRASHED_KEPT_MAX: Final = 5  # most recent deletions shown for a path
+ENDANGERED_MAX: Final = 8  # unhealthy files listed for a directory
 
 
-@verb("explain")
+@command("explain")
 @click.argument("path", type=REMOTE)
 @json_option
 @pass_cli
-def explain_verb(cli: Cli, path: str, as_json: bool) -> None:
-    """Say in words where the bytes of PATH are, why, what is missing, and what will happen next and when.
+def explain_command(cli: Cli, path: str, as_json: bool) -> None:
+    """Explain where the data of PATH is stored, what is missing, and when it will be repaired.
 
-    PATH may be a file, a directory, or something that was deleted. Ends with 3 when it is neither there nor in the
-    trash.
+    PATH may be a file, a directory or a deleted path. Exits with 3 if PATH neither exists nor is in the trash.
     """
     full = cli.resolve(path)
     facts = explanation.Facts(cli.client.cluster_status(), cli.client.inspection.report())
@@ -54,7 +53,7 @@ def explain_verb(cli: Cli, path: str, as_json: bool) -> None:
 
 
 def _present(cli: Cli, status: FileStatus, facts: explanation.Facts) -> tuple[list[str], list[dict[str, Any]] | None]:
-    """Return the story of what exists, and of a file its chunks for JSON."""
+    """Return the explanation of an existing path and, for a file, its chunks as JSON."""
     racks = frozenset(server.info.rack for server in facts.servers.values() if server.state != "dead")
     totals = Totals()
     endangered: list[str] = []
@@ -66,7 +65,7 @@ def _present(cli: Cli, status: FileStatus, facts: explanation.Facts) -> tuple[li
             if not is_file_healthy(file, verdicts) and len(endangered) < ENDANGERED_MAX:
                 endangered.append(full_path(status.path, file))
             if status.kind is Kind.FILE:
-                numbered = enumerate(file.extents, len(found))  # holes are no chunks, and have no number
+                numbered = enumerate(file.extents, len(found))  # holes are not chunks and are not numbered
                 found += [(number, extent.length, verdicts[extent.chunk]) for number, extent in numbered]
     if status.kind is Kind.DIRECTORY:
         return explanation.explain_directory(status, totals, list(dict.fromkeys(endangered)), facts), None
@@ -86,7 +85,7 @@ def _present(cli: Cli, status: FileStatus, facts: explanation.Facts) -> tuple[li
 
 
 def _trashed(cli: Cli, path: str) -> list[TrashEntry]:
-    """Return the last deletions of the path or of a directory above it, oldest first."""
+    """Return the most recent trash entries for `path` or its ancestors, oldest first."""
     lineage = {path}
     while path != paths.ROOT:
         path = paths.parent(path)

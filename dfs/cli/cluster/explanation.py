@@ -1,6 +1,6 @@
-"""The sentences of `explain`: where a path's bytes are, why, what is missing, what happens next and when.
+"""The text of `dfs explain`: where a path's data is stored, what is missing, and when it will be repaired.
 
-What is done, and when, `dfs.master.healing.repair` decides; the rules that it goes by are among the facts.
+The leader schedules repairs (see `dfs.master.healing`). This module predicts them from the rules that it reports.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import FileStatus, Kind, ServerStatus, TrashEntry
 
-NAMES_MAX = 8  # servers or files named in one sentence
-UP = frozenset({"alive", "slow"})  # states of servers that can take new replicas
+NAMES_MAX = 8  # servers or files listed in one sentence
+UP = frozenset({"alive", "slow"})  # server states that accept new replicas
 
 
 @dataclass(frozen=True)
 class Facts:
-    """The cluster at one moment, as its leader told."""
+    """The cluster state as reported by the leader."""
 
     status: GetClusterStatusReply
     report: GetReportReply
@@ -35,15 +35,15 @@ class Facts:
 
 @dataclass(slots=True)
 class Group:
-    """Chunks of one file that are kept alike: on the same servers, with the same goal."""
+    """Chunks of one file that have the same servers and the same replication goal."""
 
-    verdict: ChunkVerdict  # of one of them
+    verdict: ChunkVerdict  # of one representative chunk
     numbers: list[int] = field(default_factory=list)
     size: int = 0
 
 
 def group_chunks(chunks: Sequence[tuple[int, int, ChunkVerdict]]) -> list[Group]:
-    """Return the chunks of a file, given as (number, bytes used, verdict), in groups; the first chunk's group first."""
+    """Group a file's (number, bytes used, verdict) tuples by placement, in order of first appearance."""
     groups: dict[object, Group] = {}
     for number, size, verdict in chunks:
         key = (
@@ -58,48 +58,48 @@ def group_chunks(chunks: Sequence[tuple[int, int, ChunkVerdict]]) -> list[Group]
 
 
 def explain_file(status: FileStatus, groups: Sequence[Group], facts: Facts) -> list[str]:
-    """Return the story of a file in lines; those of a group of chunks are indented below it."""
+    """Return the explanation of a file, with indented details under each group of chunks."""
     shown = display(status.path)
     if not status.extent_count:
-        return [f"{shown} is an empty file: it has no bytes, so there is nothing to keep."]
+        return [f"{shown} is an empty file, so it has no chunks."]
     total = sum(len(group.numbers) for group in groups)
     hole_count = status.extent_count - sum(len(group.numbers) for group in groups if not group.verdict.chunk.is_open)
     count = count_text(total, "chunk") + (f" and {count_text(hole_count, 'hole')}" if hole_count > 0 else "")
     default = "the cluster's default" if status.replication == facts.status.replication else "set for this file"
     changed = _ago(facts.report.now_ms - status.mtime_ms)
-    wanted = f"Each chunk shall have {count_text(status.replication, 'replica')} ({default})."
+    wanted = f"Each chunk should have {count_text(status.replication, 'replica')} ({default})."
     lines = [f"{shown} is a file of {size_text(status.size)} in {count}, last changed {changed}. {wanted}"]
     for group in groups:
         numbers = _numbers(group.numbers, total)
-        lines += ["", f"{numbers} ({size_text(group.size)}): {_kept(group)}"]
+        lines += ["", f"{numbers} ({size_text(group.size)}): {_placement_text(group)}"]
         lines += (f"  {text}" for text in _replica_lines(group.verdict, facts))
         lines += (f"  {text}" for text in explain_chunk(group.verdict, status.replication, facts))
     return lines
 
 
 def explain_directory(status: FileStatus, totals: Totals, endangered: Sequence[str], facts: Facts) -> list[str]:
-    """Return the story of a directory; `endangered` are the first of its files that are not as they should be."""
+    """Return the explanation of a directory; `endangered` lists its first few unhealthy files."""
     shown = display(status.path)
     files, chunks = count_text(totals.file_count, "file"), count_text(totals.chunk_count, "chunk")
     lines = [f"{shown} is a directory with {files} ({size_text(totals.size)}) in {chunks}."]
     if totals.is_healthy:
-        lines.append("Every chunk has all its replicas on live servers: nothing is to be done.")
+        lines.append("Every chunk has all its replicas on live servers: no repair is needed.")
     if count := totals.problems[Problem.MISSING]:
         it = "it" if count == 1 else "them"
         lines.append(f"{count_text(count, 'chunk')} cannot be read now: no live server has {it}.")
     if count := totals.problems[Problem.UNDER_REPLICATED]:
-        lines.append(f"{count_text(count, 'chunk')} can be read, with fewer live replicas than wanted.")
+        lines.append(f"{count_text(count, 'chunk is', 'chunks are')} readable but under-replicated.")
     if count := totals.problems[Problem.MISPLACED]:
         lines.append(f"{count_text(count, 'chunk has', 'chunks have')} all live replicas in one rack.")
     if endangered:
         more = " and others" if totals.bad_files > len(endangered) else ""
         names = ", ".join(map(display, endangered))
-        lines.append(f"It concerns {count_text(totals.bad_files, 'file')}: {names}{more}.")
+        lines.append(f"This affects {count_text(totals.bad_files, 'file')}: {names}{more}.")
         for server in facts.servers.values():
             if server.state not in UP:
                 where = f"{server.info.name} (rack {server.info.rack})"
                 lines.append(f"Chunk server {where} is {_condition(server, facts)}.")
-        lines.append("`dfs explain FILE` tells what happens to one of them, `dfs fsck` lists all.")
+        lines.append("`dfs explain FILE` gives details for one file; `dfs fsck` lists all affected files.")
     return lines
 
 
@@ -118,12 +118,12 @@ def _numbers(numbers: Sequence[int], total: int) -> str:
     return f"Chunk{'s' if len(numbers) > 1 else ''} {', '.join(texts[:NAMES_MAX])}{more}"
 
 
-def _kept(group: Group) -> str:
+def _placement_text(group: Group) -> str:
     verdict = group.verdict
     goal, good = verdict.chunk.goal, verdict.good_count
     each = "each " if len(group.numbers) > 1 else ""
     if verdict.chunk.is_inline:
-        return f"{each}in the state of the masters, on the disk of each"
+        return f"{each}stored inline on every master"
     if Problem.MISSING in verdict.problems:
         return f"{each}NO live replica of {goal}"
     if good < goal:
@@ -135,18 +135,18 @@ def _kept(group: Group) -> str:
 def _replica_lines(verdict: ChunkVerdict, facts: Facts) -> Iterator[str]:
     for replica in verdict.replicas:
         server = facts.servers.get(replica.server.server_id)
-        condition = "not registered any more" if server is None else _condition(server, facts)
+        condition = "no longer registered" if server is None else _condition(server, facts)
         yield f"{replica.server.name} (rack {replica.server.rack}, {replica.server.address}) is {condition}"
 
 
 def _condition(server: ServerStatus, facts: Facts) -> str:
-    """Return what can be said of a server: `alive`, `dead: silent for 31s`."""
+    """Describe a server's state, such as `alive` or `dead: no heartbeat for 31s`."""
     text = server.state
     if server.state not in UP:
         if server.heartbeat_age_s < 0:
-            text += f": this leader, {duration_text(facts.report.leading_s)} in office, has not heard it yet"
+            text += f": no heartbeat since the leader was elected {duration_text(facts.report.leading_s)} ago"
         else:
-            text += f": silent for {duration_text(server.heartbeat_age_s)}"
+            text += f": no heartbeat for {duration_text(server.heartbeat_age_s)}"
     match server.mode:
         case "draining":
             text += f", being drained ({count_text(server.left_count, 'chunk')} left)"
@@ -164,65 +164,65 @@ def _condition(server: ServerStatus, facts: Facts) -> str:
 
 
 def explain_chunk(verdict: ChunkVerdict, replication: int, facts: Facts) -> Iterator[str]:
-    """Yield why a chunk is not as it should be, and what happens next and when."""
+    """Yield sentences that describe a chunk's problems and the next repair step."""
     chunk = verdict.chunk
     if chunk.goal > replication:
-        yield f"Another file shares it and wants {chunk.goal} replicas, this one {replication}: the higher one counts."
+        yield f"It is shared with a file with replication {chunk.goal}, which overrides this file's {replication}."
     if chunk.is_inline:
-        yield "Next: the masters store it on chunk servers when they need its room for newer small files."
+        yield "Next: the masters move it to chunk servers when they need the space for newer small files."
         return
     if Problem.MISSING in verdict.problems:
         yield from _explain_missing(verdict)
         return
     if verdict.good_count < chunk.goal:
-        yield from _explain_short(verdict, facts)
+        yield from _explain_under_replicated(verdict, facts)
         yield from _progress(facts)
         return
     servers = [facts.servers.get(replica.server.server_id) for replica in verdict.replicas]
     if draining := [server.info.name for server in servers if server is not None and server.mode == "draining"]:
         are = "is" if len(draining) == 1 else "are"
-        what = "what is there is copied to another server, and counts until then"
+        what = "the replica stays in use until it has been copied to another server"
         yield f"Next: {_listed(draining)} {are} being drained: {what}."
         yield from _progress(facts)
         return
     if verdict.good_count > chunk.goal:
         surplus = count_text(verdict.good_count - chunk.goal, "replica")
-        yield f"Next: {surplus} more than wanted; what is too much is removed, from the fullest server first."
+        yield f"Next: {surplus} in excess will be removed, from the fullest server first."
     elif Problem.MISPLACED in verdict.problems:
-        when = "one is moved to another rack when nothing more urgent is left and a server there has room"
-        yield f"Next: all replicas are in rack {verdict.replicas[0].server.rack}, though there are others: {when}."
+        when = "one replica moves to another rack once urgent repairs are done and a server there has space"
+        yield f"Next: all replicas are in rack {verdict.replicas[0].server.rack}; {when}."
     else:
-        yield "Next: nothing is to be done."
+        yield "Next: no repair is needed."
 
 
 def _progress(facts: Facts) -> Iterator[str]:
-    """Yield how far repair is in the whole cluster, when it is at work."""
+    """Yield the cluster-wide repair progress, if any chunks are waiting for repair."""
     healing = facts.status.healing
     chunks = sum(healing.waiting)
     if not chunks:
         return
     rate = f" at {size_text(healing.rate)}/s" if healing.rate else ""
     eta = f", done in about {duration_text(healing.eta_s)}" if healing.eta_s > 0 else ""
-    waiting = count_text(chunks, "chunk of the cluster waits", "chunks of the cluster wait")
-    size, under_way = size_text(healing.waiting_size), f"{healing.copying_count} under way{rate}{eta}"
-    yield f"Repair: {waiting} for copies ({size}), {under_way}."
+    waiting = count_text(chunks, "chunk in the cluster is", "chunks in the cluster are")
+    size, under_way = size_text(healing.waiting_size), f"{healing.copying_count} in progress{rate}{eta}"
+    yield f"Repair: {waiting} waiting for replication ({size}), {under_way}."
 
 
 def _explain_missing(verdict: ChunkVerdict) -> Iterator[str]:
     corrupt = [replica.server.name for replica in verdict.replicas if replica.state == "corrupt"]
     if corrupt:
-        yield f"The replicas on {_listed(corrupt)} are damaged."
+        yield f"The replicas on {_listed(corrupt)} are corrupt."
     dead = [replica.server.name for replica in verdict.replicas if replica.state == "dead"]
     if dead:
-        why = f"These bytes cannot be read until {_listed(dead, 'or')} comes back: nobody else has them"
-        todo = "Start it, or bring its disks to another machine under the same name."
-        yield f"{why}, so nothing can be copied. {todo}"
+        why = f"This data cannot be read or replicated until {_listed(dead, 'or')} comes back"
+        todo = "Start that server, or move its disks to another machine and use the same server name."
+        yield f"{why}: no other server has it. {todo}"
     elif not verdict.replicas:
-        unless = "unless a server that has them comes back and reports them"
-        yield f"No server is registered to hold it: these bytes are lost, {unless}."
+        unless = "unless a server that has a replica comes back and reports it"
+        yield f"No replica is registered: this data is lost, {unless}."
 
 
-def _explain_short(verdict: ChunkVerdict, facts: Facts) -> Iterator[str]:
+def _explain_under_replicated(verdict: ChunkVerdict, facts: Facts) -> Iterator[str]:
     chunk = verdict.chunk
     holders = {replica.server.server_id for replica in verdict.replicas}
     dead = [
@@ -234,52 +234,51 @@ def _explain_short(verdict: ChunkVerdict, facts: Facts) -> Iterator[str]:
     short = chunk.goal - verdict.good_count
     never = short - len(dead)
     if never > 0:
-        why = "written while too few servers could take them, lost since, or wanted only lately (setrep)"
+        why = "too few servers were available at write time, a replica was lost, or setrep raised the replication"
         yield f"{count_text(never, 'replica has', 'replicas have')} no server (of {chunk.goal} wanted): {why}."
-    takers = [
+    candidates = [
         server.info.name
         for server_id, server in facts.servers.items()
         if server_id not in holders and server.state in UP and not server.mode and _has_room(server, facts)
     ]
-    if not takers:
+    if not candidates:
         yield from _explain_blocked(short, dead, facts)
         return
     if verdict.good_count == 1 and chunk.goal > 1:
-        copies, where = count_text(short, "copy is", "copies are"), _listed(takers, "or")
-        yield f"Next: one live replica is left, so {copies} made at once, before all others, to {where}."
+        copies, where = count_text(short, "replica is", "replicas are"), _listed(candidates, "or")
+        yield f"Next: only one live replica is left, so {copies} created immediately, with top priority, on {where}."
         return
-    yield from _explain_wait(dead, never, takers, facts)
+    yield from _explain_wait(dead, never, candidates, facts)
 
 
 def _explain_blocked(short: int, dead: Sequence[ServerStatus], facts: Facts) -> Iterator[str]:
     up = sum(server.state in UP for server in facts.servers.values())
-    why = f"{count_text(up, 'server is', 'servers are')} alive, and none of them without it has room"
+    why = f"{count_text(up, 'server is', 'servers are')} alive, and each already has a replica or is out of space"
     back = f"Bring {_listed([server.info.name for server in dead], 'or')} back, or add" if dead else "Add"
-    copies = count_text(short, "copy is", "copies are")
-    yield f"Next: nothing can be done: {why}. {back} a chunk server: then {copies} made."
+    copies = count_text(short, "replica is", "replicas are")
+    yield f"Next: repair is blocked: {why}. {back} a chunk server; then {copies} created."
 
 
-def _explain_wait(dead: Sequence[ServerStatus], never: int, takers: Sequence[str], facts: Facts) -> Iterator[str]:
+def _explain_wait(dead: Sequence[ServerStatus], never: int, candidates: Sequence[str], facts: Facts) -> Iterator[str]:
     after_s = facts.report.rules.repair_after_s
-    where = f"to {_listed(takers, 'or')}"
+    where = f"to {_listed(candidates, 'or')}"
     for server in dead:
         silent_s = server.heartbeat_age_s if server.heartbeat_age_s >= 0 else facts.report.leading_s
         name, silent = server.info.name, duration_text(silent_s)
         if server.mode == "maintenance":
-            what = "until then its replica counts, though it is silent, and is not copied"
+            what = "until then, its replica still counts and is not re-replicated"
             yield f"Next: {name} is in maintenance until {output.local_time(server.mode_until_ms)}: {what}."
         elif silent_s < after_s:
-            when = f"from {duration_text(after_s)} on, in about {duration_text(after_s - silent_s)}"
+            when = f"after {duration_text(after_s)}, in about {duration_text(after_s - silent_s)}"
             yield (
-                f"Next: {name} is silent for {silent}; its replicas are copied {where} {when}."
-                " When it comes back before, its replica counts again at once."
+                f"Next: {name} has been unresponsive for {silent}; its replicas are copied {where} {when}."
+                " If it returns before then, its replica counts again immediately."
             )
         else:
             why = f"longer than {duration_text(after_s)} (repair_after)"
-            yield f"Next: {name} is silent for {silent}, {why}: its replica is copied {where}, in its turn."
+            yield f"Next: {name} has been unresponsive for {silent}, {why}: its replica is queued for copying {where}."
     if never > 0:
-        copies, whose = count_text(never, "copy is", "copies are"), "its" if never == 1 else "their"
-        yield f"Next: {copies} made {where}, in {whose} turn."
+        yield f"Next: {count_text(never, 'replica is', 'replicas are')} queued for copying {where}."
 
 
 def _has_room(server: ServerStatus, facts: Facts) -> bool:
@@ -289,21 +288,21 @@ def _has_room(server: ServerStatus, facts: Facts) -> bool:
 
 
 def explain_absent(path: str, trashed: Sequence[TrashEntry], facts: Facts) -> list[str]:
-    """Return the story of a path that does not exist; `trashed`: what was deleted from it or above it, newest last."""
+    """Explain a nonexistent path; `trashed` has the trash entries for it and its ancestors, oldest first."""
     shown = display(path)
     grace = duration_text(facts.report.rules.garbage_grace_s)
     if not trashed:
         count, size = facts.status.space.garbage_count, facts.status.space.garbage_stored_size
         garbage = (
-            f" {count_text(count, 'released chunk')} ({size_text(size)} on disk) of all files together"
-            f" {'waits' if count == 1 else 'wait'} to be removed."
+            f" Across the cluster, {count_text(count, 'released chunk')} ({size_text(size)} on disk)"
+            f" {'is' if count == 1 else 'are'} waiting for garbage collection."
         )
         why = (
-            "If it was there: it was removed with --skip-trash, or its time in the trash is over, or it was"
-            " replaced by another one. It cannot be brought back; its chunks are released, and leave the disks"
-            f" {grace} later.{garbage if count else ''}"
+            "If it existed, it was removed with --skip-trash, expired from the trash, or was overwritten. It"
+            f" cannot be restored; its chunks are deleted from disk {grace} after their"
+            f" release.{garbage if count else ''}"
         )
-        return [f"{shown} does not exist, and nothing that was deleted from there is in the trash.", why]
+        return [f"{shown} does not exist and is not in the trash.", why]
     lines = [f"{shown} does not exist."]
     for entry in reversed(trashed):
         lines += _trash_lines(path, entry, facts)
@@ -311,7 +310,7 @@ def explain_absent(path: str, trashed: Sequence[TrashEntry], facts: Facts) -> li
 
 
 def explain_trash_below(path: str, trashed: Sequence[TrashEntry], facts: Facts) -> list[str]:
-    """Return what is to be said of older things that were deleted from a path where something is again."""
+    """Describe the trash entries of earlier files or directories at an existing path."""
     return [text for entry in reversed(trashed) if entry.path == path for text in _trash_lines(path, entry, facts)]
 
 
@@ -320,18 +319,18 @@ def _trash_lines(path: str, entry: TrashEntry, facts: Facts) -> list[str]:
     shown = display(entry.path)
     lines = []
     if entry.path == path:
-        subject = f"A {what} of {size_text(entry.size)} was deleted from here"
+        subject = f"A {what} of {size_text(entry.size)} was deleted from this path"
     else:
-        subject = f"The directory {shown} above it was deleted, with whatever was in it,"
+        subject = f"Its ancestor directory {shown} was deleted with all its contents"
     lines.append(f"{subject} {_ago(facts.report.now_ms - entry.deleted_ms)} ({output.local_time(entry.deleted_ms)}).")
     left_ms = entry.expires_ms - facts.report.now_ms
     if left_ms > 0:
         until = f"until {output.local_time(entry.expires_ms)}, for another {duration_text(left_ms / 1000)}"
-        free = f"the space is free {duration_text(facts.report.rules.garbage_grace_s)} (garbage_grace) later"
+        free = f"the space is freed {duration_text(facts.report.rules.garbage_grace_s)} (garbage_grace) later"
         command = f"dfs undelete {shell_quote(entry.path)}"
-        lines.append(f"Next: `{command}` brings it back {until}. Then its chunks are released, and {free}.")
+        lines.append(f"Next: `{command}` can restore it {until}. Then its chunks are released, and {free}.")
     else:
-        lines.append("Next: its time is over; it is released at any moment.")
+        lines.append("Next: the trash entry has expired and is about to be purged.")
     return lines
 
 
@@ -341,7 +340,7 @@ def _ago(age_ms: int) -> str:
 
 def _listed(names: Sequence[str], word: str = "and") -> str:
     """Return `c1`, `c1 or c2`, `c1, c2 or c3`."""
-    names = [*names[:NAMES_MAX], "another one"] if len(names) > NAMES_MAX else names
+    names = [*names[:NAMES_MAX], "others"] if len(names) > NAMES_MAX else names
     if len(names) <= 1:
         return "".join(names)
     return f"{', '.join(names[:-1])} {word} {names[-1]}"

@@ -1,6 +1,6 @@
-"""The verb `fsck`: how well the files of a subtree are kept, in the manner of `hdfs fsck`.
+"""The `fsck` command: check the replication health of a subtree, like `hdfs fsck`.
 
-Everything is printed as it is found: a walk over millions of files needs the memory of one page.
+Results are streamed, so checking millions of files needs memory for only one page of them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import click
 from dfs import paths
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
-from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, expand
 from dfs.cli.output import count_text
 from dfs.client.fsck import ChunkVerdict, Problem, Totals, judge_chunk
@@ -29,18 +29,20 @@ RAISED_GOAL: Final = (
 )
 
 
-@verb("fsck")
+@command("fsck")
 @click.argument("path", default="/", type=REMOTE)
 @click.option("-files", "--files", "with_files", is_flag=True, help="Print every file, not only those with problems.")
 @click.option("-blocks", "--blocks", "with_blocks", is_flag=True, help="Print the chunks of each printed file.")
-@click.option("-locations", "--locations", "with_locations", is_flag=True, help="Print where the replicas are, too.")
 @click.option(
-    "-includeSnapshots", "--snapshots", "with_snapshots", is_flag=True, help="Look at the snapshots below PATH, too."
+    "-locations", "--locations", "with_locations", is_flag=True, help="Also print the location of each replica."
 )
-@click.option("--verify", is_flag=True, help="Let every chunk server read and verify every replica (slow: all bytes).")
+@click.option(
+    "-includeSnapshots", "--snapshots", "with_snapshots", is_flag=True, help="Also check the snapshots under PATH."
+)
+@click.option("--verify", is_flag=True, help="Read every replica and verify its checksums (slow).")
 @json_option
 @pass_cli
-def fsck_verb(
+def fsck_command(
     cli: Cli,
     path: str,
     with_files: bool,
@@ -50,16 +52,16 @@ def fsck_verb(
     verify: bool,
     as_json: bool,
 ) -> None:
-    """Check how well the files at and below PATH (/ without one) are kept.
+    """Check the replication health of the files under PATH (default: /).
 
-    Lists chunks that are missing (no good live replica: the bytes cannot be read now), corrupt (with --verify),
-    under-replicated, or misplaced (all replicas in one rack though there are several), and sums up. Without --verify
-    the masters are asked only. Files that change or go during the walk are no error. The chunk that records are being
-    appended to counts, too; it is verified once it is sealed. With --snapshots each snapshot is walked like a directory
-    of its own, and what it shares is counted again.
+    Lists chunks that are missing (no valid live replica, so the data is unreadable), corrupt (with --verify),
+    under-replicated, or misplaced (all replicas in one rack of several), then prints a summary. Without --verify, only
+    the masters are queried. Files may change or be deleted during the check. A chunk that is open for appends is
+    counted, but verified only once it is sealed. With --snapshots, each snapshot is checked as a separate directory, so
+    shared chunks are counted again.
 
-    Ends with 0: healthy, 1: NOT healthy but every byte can be read, 7: NOT healthy, and bytes cannot be read.
-    A chunk that is only misplaced is healthy.
+    Exit codes: 0 healthy, 1 NOT healthy but all data is readable, 7 NOT healthy and some data is unreadable. A chunk
+    that is only misplaced counts as healthy.
     """
     found = expand(cli, path)
     if len(found) > 1:
@@ -92,13 +94,13 @@ def fsck_verb(
 
 
 class _Printer:
-    """Prints for people: all files or those with problems, with all their chunks or the bad ones."""
+    """Text output: all files or only unhealthy ones, with all their chunks or only the bad ones."""
 
     def __init__(self, root: str, files: bool, chunks: bool, locations: bool) -> None:
         self._root, self._files, self._chunks, self._locations = root, files, chunks, locations
 
     def page(self, tree: str, page: SurveyFilesReply, verdicts: Sequence[ChunkVerdict]) -> None:
-        """Print files below `tree`: the root, or a snapshot in it."""
+        """Print one page of files under `tree`, which is the root or one of its snapshots."""
         for file in page.files:
             shown = output.display(full_path(tree, file))
             problems = _problems(file, verdicts)
@@ -125,7 +127,7 @@ class _Printer:
         return f"{text} {', '.join(problem.value for problem in verdict.problems)}".rstrip()
 
     def abort(self) -> None:
-        """Do nothing: no line is half printed."""
+        """Do nothing; text output needs no cleanup after an error."""
 
     def summary(self, totals: Totals, *, is_verified: bool) -> None:
         average = totals.replica_count / totals.chunk_count if totals.chunk_count else 0.0
@@ -153,7 +155,7 @@ class _Printer:
 
 
 class _JsonPrinter(_Printer):
-    """Prints one JSON document, file by file."""
+    """JSON output: one document, streamed file by file."""
 
     def __init__(self, root: str, files: bool, chunks: bool, locations: bool) -> None:
         super().__init__(root, files, chunks, locations)
@@ -188,7 +190,7 @@ class _JsonPrinter(_Printer):
                 }
 
     def abort(self) -> None:
-        """Close what is open: what was printed stays JSON, and says that it is not whole."""
+        """Close the document so that it stays valid JSON; a null summary marks it as incomplete."""
         self._array.close()
         output.line(', "summary": null}')
 
@@ -219,6 +221,6 @@ def _lacks_only_raised_goal(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]
 
 
 def _problems(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> list[str]:
-    """Return what is wrong with the chunks of a file, the worst first."""
+    """Return the problems of a file's chunks, most severe first."""
     found = {problem for extent in file.extents for problem in verdicts[extent.chunk].problems}
     return [problem.value for problem in Problem if problem in found]

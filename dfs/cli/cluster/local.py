@@ -1,4 +1,4 @@
-"""The verbs `up` and `down`: a whole cluster on this machine."""
+"""The `up` and `down` commands: run a complete cluster on this machine."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Final
 import click
 
 from dfs.cli import output
-from dfs.cli.context import Cli, default_config, how_to_begin
+from dfs.cli.context import Cli, default_config, new_cluster_hint
 from dfs.cli.exit_codes import LocalError
-from dfs.cli.group import pass_cli, verb
+from dfs.cli.group import command, pass_cli
 from dfs.cli.quantities import Seconds
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.cluster_search import system_config
@@ -23,28 +23,28 @@ from dfs.local.cluster import LocalCluster
 from dfs.local.health import check_state, describe_disks
 from dfs.net.parts import NewAttributes
 
-WAIT: Final = "Seconds to wait for health (60)."
-GRACE: Final = "Seconds before SIGKILL (10)."
-WHAT_TO_TYPE_NEXT: Final = """\
+WAIT: Final = "Seconds to wait for the cluster to become healthy (default 60)."
+GRACE: Final = "Seconds to wait between SIGTERM and SIGKILL (default 10)."
+NEXT_STEPS: Final = """\
 
-what to type next:
-  dfs put FILE /       store a file (directories: put -r)
-  dfs ls -lh /         see it
-  dfs get /FILE copy   fetch it
-  dfs mount ~/files    have the same files as a folder, for all your programs
-  dfs status           see how masters and chunk servers are
-  dfs down             stop the cluster; everything stays on disk"""
+next steps:
+  dfs put FILE /       upload a file (directories: put -r)
+  dfs ls -lh /         list files
+  dfs get /FILE copy   download a file
+  dfs mount ~/files    mount the cluster for use by any program
+  dfs status           show the health of masters and chunk servers
+  dfs down             stop the cluster; the data stays on disk"""
 
 
-@verb("up")
+@command("up")
 @click.option("--wait", "wait_s", type=Seconds(1, 3600), metavar="SECONDS", default=60.0, help=WAIT)
 @pass_cli
-def up_verb(cli: Cli, wait_s: float) -> None:
-    """Start all masters and chunk servers of a cluster.ini on this machine, and wait until they are healthy.
+def up_command(cli: Cli, wait_s: float) -> None:
+    """Start all nodes in cluster.ini on this machine and wait until they are healthy.
 
-    Without any cluster.ini a default one is written to your data folder: 3 masters and 4 chunk servers on loopback. The
-    cluster is remembered in your settings, so that every later command finds it from any folder. It runs until
-    `dfs down`.
+    If there is no cluster.ini, a default one with 3 masters and 4 chunk servers on loopback is written to your data
+    directory. Its path is saved in your settings, so later commands find the cluster from any directory. The cluster
+    runs until `dfs down`.
     """
     path, is_new = _config_to_start(cli)
     config = load_config(path)
@@ -57,11 +57,11 @@ def up_verb(cli: Cli, wait_s: float) -> None:
     try:
         started = _start(local, wait_s)
     finally:
-        if local.pids():  # one that never ran is not the cluster that later commands mean
+        if local.pids():  # do not make a cluster the default if it never started
             _remember(cli, path)
     with DfsClient(ClusterAccess.from_config(config)) as client:
         check_state(config, client)
-        give_root(client, os.geteuid(), os.getegid())
+        chown_root(client, os.geteuid(), os.getegid())
         failed = describe_disks(config, client)
     health = "degraded" if failed else "healthy"
     masters, servers = len(config.masters), len(config.chunk_servers)
@@ -70,35 +70,35 @@ def up_verb(cli: Cli, wait_s: float) -> None:
         duration = output.duration_text(time.monotonic() - started_s)
         output.line(f"cluster {config.name!r} is up and {health} after {duration}: {nodes}")
     else:
-        output.line(f"cluster {config.name!r} was up already and is {health}: {nodes}")
+        output.line(f"cluster {config.name!r} is already up and {health}: {nodes}")
     output.lines(f"  {text}" for text in failed)
     output.line(f"  configuration  {output.for_terminal(str(config.source))}")
     output.line(f"  logs           {output.for_terminal(str(config.run_dir))}")
-    output.line(WHAT_TO_TYPE_NEXT)
+    output.line(NEXT_STEPS)
 
 
-def give_root(client: DfsClient, uid: int, gid: int) -> None:
-    """Let the root directory, when nobody but the superuser owns it, belong to the user who runs the cluster: else he
-    could make nothing in it through a mounted folder."""
+def chown_root(client: DfsClient, uid: int, gid: int) -> None:
+    """Transfer a root-owned `/` to the user who runs the cluster, who could otherwise not write to it on a mount."""
     root = client.stat("/")
-    if uid and root.mode and not root.uid:  # without a mode the upgrade is not finished
+    if uid and root.mode and not root.uid:  # no mode means that the upgrade is not finished
         client.set_attributes("/", NewAttributes(uid=uid, gid=gid))
 
 
 def _config_to_start(cli: Cli) -> tuple[Path, bool]:
-    """Return the cluster.ini to start, and whether it was written just now."""
+    """Return the cluster.ini to start and whether this call created it."""
     found = cli.find_config()
     is_chosen = cli.config is not None or str(found) == (cli.environ.get("DFS_CONFIG") or cli.settings.config)
     if found is not None and found == system_config() and not is_chosen:
         raise LocalError(
-            f"{found} is the cluster of this machine: systemd runs its daemons (systemctl start dfs-master@NAME,"
-            f" dfs-chunk@NAME); `dfs status` shows how they are; {how_to_begin()}"
+            f"{found} describes this machine's system-wide cluster, which systemd manages (systemctl start"
+            f" dfs-master@NAME, dfs-chunk@NAME); `dfs status` shows its health; {new_cluster_hint()}"
         )
     if found is not None:
         if not found.exists() and cli.config is None and str(found) == cli.settings.config:
-            raise ConfigError(  # another cluster would run in its place, and its files would seem to be gone
-                f"your cluster's configuration {found} is not there: is its disk mounted, or was the folder moved?"
-                " Bring it back, or name it with --config FILE; `dfs config --unset config` forgets that cluster"
+            raise ConfigError(  # starting a new cluster instead would look like data loss
+                f"your cluster's configuration {found} does not exist: is its disk mounted, or was the"
+                " directory moved? Restore it, pass --config FILE, or forget that cluster with `dfs config"
+                " --unset config`"
             )
         return found.absolute(), False
     path = default_config()
@@ -111,19 +111,19 @@ def _config_to_start(cli: Cli) -> tuple[Path, bool]:
             file.write(text)
     except OSError as error:
         why = error.strerror or error
-        raise ConfigError(f"cannot write the default {path}: {why}; {how_to_begin()}") from None
+        raise ConfigError(f"cannot write the default {path}: {why}; {new_cluster_hint()}") from None
     return path, True
 
 
 def _remember(cli: Cli, path: Path) -> None:
-    """Note the cluster in the settings; another cluster has other directories, so its current one is the root."""
+    """Save the cluster as the default; reset the remote current directory if the cluster changed."""
     settings = cli.settings
     if settings.config == str(path):
         return
     if settings.config and os.access(settings.config, os.R_OK):
         before = output.display(settings.config)
-        click.echo(f"dfs: up: from now on your commands mean this cluster, not that of {before}", err=True)
-        click.echo(f"dfs: up: to go back to that one: dfs config config {shell_quote(settings.config)}", err=True)
+        click.echo(f"dfs: up: commands now use this cluster instead of {before}", err=True)
+        click.echo(f"dfs: up: to switch back: dfs config config {shell_quote(settings.config)}", err=True)
     settings.config = str(path)
     settings.cwd = settings.previous_cwd = "/"
     try:
@@ -131,7 +131,7 @@ def _remember(cli: Cli, path: Path) -> None:
     except ConfigError as error:
         why = output.escape_controls(error.message)
         click.echo(
-            f"dfs: up: warning: the cluster is not remembered: {why}; until then name it with --config or"
+            f"dfs: up: warning: cannot save this cluster as the default: {why}; select it with --config or"
             f" DFS_CONFIG={shell_quote(str(path))}",
             err=True,
         )
@@ -143,19 +143,23 @@ def _start(local: LocalCluster, wait_s: float) -> list[str]:
         return local.up(wait_s)
     except DfsError as error:
         first, _, rest = error.message.partition("\n")
-        for text in rest.splitlines():  # the last words of daemons that died
+        for text in rest.splitlines():  # the final log lines of daemons that exited
             click.echo(f"  {output.escape_controls(text)}", err=True)
         above = "; see above" if rest else ""
         is_running = local.pids().keys() > before.keys()
-        way_out = "; what was started keeps running: see `dfs status`, stop it with `dfs down`" if is_running else ""
+        way_out = (
+            "; the nodes that started are still running: see `dfs status`, or stop them with `dfs down`"
+            if is_running
+            else ""
+        )
         raise type(error)(f"{first.rstrip(':')}{above}{way_out}", **error.details) from error
 
 
-@verb("down")
+@command("down")
 @click.option("--grace", "grace_s", type=Seconds(0, 600), metavar="SECONDS", default=10.0, help=GRACE)
 @pass_cli
-def down_verb(cli: Cli, grace_s: float) -> None:
-    """Stop all masters and chunk servers of the cluster that run on this machine. What is stored stays."""
+def down_command(cli: Cli, grace_s: float) -> None:
+    """Stop the cluster's masters and chunk servers on this machine. The data stays on disk."""
     from dfs.mount.device import mounts
 
     config = cli.cluster_config()
@@ -163,10 +167,10 @@ def down_verb(cli: Cli, grace_s: float) -> None:
     if stopped:
         output.line(f"cluster {config.name!r} is down: stopped {', '.join(sorted(stopped))}")
     else:
-        hint = cli.way_out_of_folder()
-        output.line(f"cluster {config.name!r} does not run on this machine{f'; {hint}' if hint else ''}")
+        hint = cli.local_config_hint()
+        output.line(f"cluster {config.name!r} is not running on this machine{f'; {hint}' if hint else ''}")
     for found in mounts():
         if found.may_belong_to(config.name) and os.geteuid() in (0, found.user):
             folder = str(found.folder)
             way = f"dfs umount {shell_quote(folder)}"
-            output.line(f"still mounted: {output.display(folder)} (to take it away: {way})")
+            output.line(f"still mounted: {output.display(folder)} (to unmount: {way})")

@@ -1,4 +1,4 @@
-"""The verb `status`: all masters and the leader are asked, and judged in one view, as text and as JSON."""
+"""The `status` command: query all masters and report the cluster's health as text or JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from dfs.cli import exit_codes, output
 from dfs.cli.cluster.admin_servers import balance_json, done_text, eta_json
 from dfs.cli.context import Cli
-from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.output import count_text, duration_text, fields, size_text, table
 from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK
@@ -25,17 +25,17 @@ from dfs.local.findings import told_together
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import HealingStatus, MasterStatus, ServerStatus
 
-NAMES_MAX: Final = 10  # in one line
+NAMES_MAX: Final = 10  # node names listed on one line
 _COLOUR: Final = {"healthy": "good", "degraded": "doubtful", "unreachable": "bad"}
 
 
-@verb("status")
+@command("status")
 @json_option
 @pass_cli
-def status_verb(cli: Cli, as_json: bool) -> None:
-    """Show masters, chunk servers and what is missing; ends with 0 healthy, 1 degraded, 4 unreachable.
+def status_command(cli: Cli, as_json: bool) -> None:
+    """Show the health of the masters, chunk servers and data.
 
-    Works without a quorum, too: it then shows the masters that answer.
+    Without a quorum, shows the masters that respond. Exit codes: 0 healthy, 1 degraded, 4 unreachable.
     """
     path = cli.find_config()
     health = Health.ask(cli.client, None if path is None else load_config(path))
@@ -51,7 +51,7 @@ def status_verb(cli: Cli, as_json: bool) -> None:
 
 
 def last_words_here(config: ClusterConfig | None) -> dict[str, str]:
-    """Return why daemons that `dfs up` started here ended or are left out, by name; nothing for another user's."""
+    """Return why each local `dfs up` daemon exited or was excluded, by name; empty for another user's cluster."""
     try:
         return {} if config is None else LocalCluster(config).last_words()
     except (DfsError, OSError):
@@ -59,8 +59,8 @@ def last_words_here(config: ClusterConfig | None) -> dict[str, str]:
 
 
 @dataclass(frozen=True, slots=True)
-class SilentMaster:
-    """A master that did not answer; `name` is its address when nothing tells its name."""
+class UnresponsiveMaster:
+    """A master that did not respond; `name` falls back to its address."""
 
     name: str
     address: str
@@ -68,20 +68,21 @@ class SilentMaster:
 
     @property
     def is_refusal(self) -> bool:
-        """Return whether it is there and does not let us in."""
+        """Whether the master is reachable but rejected this client."""
         return exit_codes.exit_code_of(self.error) == exit_codes.EXIT_REFUSED
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The answers. `cluster` is `None` when no leader answered; `error` says why.
+    """The masters' responses and the health derived from them.
 
-    `config` is `None` where no cluster.ini is. `clocks`: those that are off. `last_words`: why daemons of this
-    machine ended or are left out, by name, as far as they said it.
+    `cluster` is None if no leader responded, and `error` then has the reason. `config` is None without a cluster.ini.
+    `clocks` lists the skewed clocks. `last_words` maps local daemons to their logged reason for exiting or being
+    excluded.
     """
 
     masters: Sequence[MasterStatus]
-    silent: Sequence[SilentMaster]
+    silent: Sequence[UnresponsiveMaster]
     cluster: GetClusterStatusReply | None
     error: DfsError | None
     clocks: Sequence[WrongClock]
@@ -90,7 +91,7 @@ class Health:
 
     @classmethod
     def ask(cls, client: DfsClient, config: ClusterConfig | None) -> Health:
-        """Ask every master for itself, and the leader for the rest."""
+        """Query each master for its own status, and the leader for the cluster status."""
         last_words = last_words_here(config)
         masters, silent, asked_ms = ask_masters(client, config)
         cluster, error = None, None
@@ -101,31 +102,31 @@ class Health:
                 cluster = client.cluster_status()
             except DfsError as caught:
                 error = caught
-        if cluster is not None and not any(master.role == "leader" for master in masters):  # one was elected since then
+        if cluster is not None and not any(master.role == "leader" for master in masters):  # a leader was just elected
             masters, silent, asked_ms = ask_masters(client, config)
         clocks = wrong_clocks(masters, asked_ms, () if cluster is None else cluster.servers)
         return cls(masters, silent, cluster, error, clocks, config, last_words)
 
     @property
     def problems(self) -> list[str]:
-        """Return what is wrong, in words; nothing when all is well."""
+        """The descriptions of all current problems; empty if the cluster is healthy."""
         if self.cluster is None and not self.masters and not any(silent.is_refusal for silent in self.silent):
             way = way_to_start(silent.address for silent in self.silent)
-            return [f"no master answers; do they run ({way})? `dfs doctor` tells more"]
-        return list(self._judge())
+            return [f"no master answers; are they running ({way})? Run `dfs doctor` for details"]
+        return list(self._find_problems())
 
-    def _judge(self) -> Iterator[str]:
+    def _find_problems(self) -> Iterator[str]:
         if self.cluster is not None and state_findings.is_state_missing(self.cluster):
             yield state_findings.missing_state_text(self.cluster)
-        yield from self._judge_masters()
+        yield from self._find_master_problems()
         if self.cluster is None:
             if self.masters:
-                yield "no master leads: fewer than a majority of them take part, or reach each other"
+                yield "no leader: a majority of the masters is not voting or cannot communicate"
             return
         for server in self.cluster.servers:
-            if server.state == "late" and server.heartbeat_age_s < 0 and not is_excused(server):
+            if server.state == "late" and server.heartbeat_age_s < 0 and not is_intentionally_offline(server):
                 yield f"chunk server {server.info.name} has not reported to the new leader yet"
-            elif server.state != "alive" and not is_excused(server):
+            elif server.state != "alive" and not is_intentionally_offline(server):
                 yield f"chunk server {server.info.name} is {server.state}"
         for server in self.cluster.servers:
             for disk in server.disks:
@@ -139,30 +140,30 @@ class Health:
         if space.under_replicated_live:
             yield f"{count_text(space.under_replicated_live, 'chunk')} under-replicated"
         if space.single:
-            yield f"{count_text(space.single, 'chunk has', 'chunks have')} a single copy"
+            yield f"{count_text(space.single, 'chunk has', 'chunks have')} only one replica"
         if not self.cluster.servers:
             yield "no chunk server has registered"
         yield from (_clock_text(clock) for clock in self.clocks if clock.is_bad)
 
-    def _judge_masters(self) -> Iterator[str]:
+    def _find_master_problems(self) -> Iterator[str]:
         for silent in self.silent:
             yield f"master {silent.name} {'refuses this client' if silent.is_refusal else 'does not answer'}"
         for master in self.masters:
             if master.role in ("joining", "stopped"):
                 yield f"master {master.name} is {master.role}, without a vote"
         for name in lost_masters(self.masters):
-            yield f"master {name} hears no leader"
+            yield f"master {name} has no contact with a leader"
 
     @property
     def notes(self) -> list[str]:
-        """Return what somebody should do one day, and what harms nobody now."""
-        found = [f"clocks: {_clock_text(clock)}; is NTP at work?" for clock in self.clocks if not clock.is_bad]
+        """Maintenance advice that does not affect the current health."""
+        found = [f"clocks: {_clock_text(clock)}; is NTP running?" for clock in self.clocks if not clock.is_bad]
         if self.cluster is None:
             return found
         upgrade = state_findings.Upgrade.of(self.masters, self.cluster)
         if upgrade.older:
             run = "runs" if len(upgrade.older) == 1 else "run"
-            found.append(f"upgrade: {', '.join(upgrade.older)} {run} an older program; upgrade them, too")
+            found.append(f"upgrade: {', '.join(upgrade.older)} {run} an older version; upgrade every node")
         elif not upgrade.is_finished:
             found.append("upgrade: not finished: run `dfs admin finish-upgrade`")
         known = {server.info.name for server in self.cluster.servers}
@@ -170,14 +171,14 @@ class Health:
         if missing := [server.name for server in sections if server.name not in known]:
             who = count_text(len(missing), "chunk server of cluster.ini is", "chunk servers of cluster.ini are")
             names = ", ".join(missing[:NAMES_MAX]) + (", …" if len(missing) > NAMES_MAX else "")
-            found.append(f"servers: {who} not in the cluster: {names}; start what is missing, or take it out there")
+            found.append(f"servers: {who} not in the cluster: {names}; start them, or remove them from cluster.ini")
         if self.cluster.stray_count and not state_findings.is_state_missing(self.cluster):
             found.append(f"strays: {state_findings.kept_text(self.cluster)}: {state_findings.WAY_OUT_OF_SOME}")
         return found
 
     @property
     def reasons(self) -> dict[str, str]:
-        """Return what is known here of the nodes that are no part of the cluster now, by name."""
+        """The locally known reason for each absent node, by name."""
         away = [silent.name for silent in self.silent if not silent.is_refusal]
         is_led = any(master.leader for master in self.masters)
         away += [master.name for master in self.masters if not is_led or master.role not in ("leader", "follower")]
@@ -260,28 +261,28 @@ class Health:
 
 def ask_masters(
     client: DfsClient, config: ClusterConfig | None
-) -> tuple[list[MasterStatus], list[SilentMaster], tuple[int, int]]:
-    """Return those that answered and those that did not, each sorted by name, and from when to when that took."""
+) -> tuple[list[MasterStatus], list[UnresponsiveMaster], tuple[int, int]]:
+    """Return the responsive and unresponsive masters, sorted by name, and the query's start and end times in ms."""
     names = {} if config is None else {master.address: master.name for master in config.masters}
     begun_ms = SYSTEM_CLOCK.wall_ms()
     answers = client.master_statuses()
     asked_ms = begun_ms, SYSTEM_CLOCK.wall_ms()
     masters = [answer for answer in answers if isinstance(answer, MasterStatus)]
     silent = [
-        SilentMaster(names.get(answer[0], answer[0]), *answer)
+        UnresponsiveMaster(names.get(answer[0], answer[0]), *answer)
         for answer in answers
         if not isinstance(answer, MasterStatus)
     ]
     return sorted(masters, key=lambda m: m.name), sorted(silent, key=lambda m: m.name), asked_ms
 
 
-def _cause(masters: Sequence[MasterStatus], silent: Sequence[SilentMaster]) -> DfsError:
-    """Return why no leader is there: a refusal of all masters tells more than their silence."""
+def _cause(masters: Sequence[MasterStatus], silent: Sequence[UnresponsiveMaster]) -> DfsError:
+    """Return the error that explains the missing leader, preferring a rejection if no master accepted the client."""
     refusals = [master.error for master in silent if master.is_refusal]
     if refusals and not masters:
         return refusals[0]
     known = count_text(len(masters) + len(silent), "master")
-    return NoQuorum(f"{len(masters)} of {known} {'answers' if len(masters) == 1 else 'answer'} and none leads")
+    return NoQuorum(f"{len(masters)} of {known} {'answers' if len(masters) == 1 else 'answer'} and there is no leader")
 
 
 def _clock_text(clock: WrongClock) -> str:
@@ -311,16 +312,16 @@ def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
     if space.unclaimed_count:
         yield (
             f"{count_text(space.unclaimed_count, 'chunk')}, {size_text(space.unclaimed_stored_size)},"
-            " of unfinished puts: what interrupted ones left is removed within minutes"
+            " of unfinished puts: chunks of interrupted uploads are removed within minutes"
         )
     yield from healing_lines(cluster.healing)
 
 
-# --- what `dfs admin report` shows, too
+# --- shared with `dfs admin report`
 
 
 def mode_text(server: ServerStatus) -> str:
-    """Return the state of a server with what an administrator wants of it."""
+    """Return a server's state together with its administrative mode."""
     match server.mode:
         case "draining":
             return f"{server.state}, draining: {server.left_count} left"
@@ -331,8 +332,8 @@ def mode_text(server: ServerStatus) -> str:
     return server.state
 
 
-def is_excused(server: ServerStatus) -> bool:
-    """Whether its silence is what an administrator wants."""
+def is_intentionally_offline(server: ServerStatus) -> bool:
+    """Whether the server is intentionally offline: in maintenance, or drained."""
     return server.mode in ("maintenance", "drained") and server.state in ("late", "dead")
 
 
@@ -348,7 +349,7 @@ def server_json(server: ServerStatus) -> dict[str, Any]:
 
 
 def healing_lines(healing: HealingStatus) -> Iterator[str]:
-    """Yield what is going on; nothing when all is well."""
+    """Yield the progress of repair and balancing; nothing if both are idle."""
     none, one, more = healing.waiting
     if one or more or none:
         rate = f", {size_text(healing.rate)}/s" if healing.rate else ""
@@ -363,8 +364,8 @@ def healing_lines(healing: HealingStatus) -> Iterator[str]:
         yield f"repair: {count_text(healing.blocked_count, 'chunk')} cannot be copied: {healing.blocked_reason}"
     if healing.deferred_count:
         yield (
-            f"repair: {count_text(healing.deferred_count, 'chunk waits', 'chunks wait')} for a silent server to return"
-            " (repair_after, or the end of its maintenance)"
+            f"repair: {count_text(healing.deferred_count, 'chunk waits', 'chunks wait')} for an unresponsive server"
+            " to return (repair_after, or the end of its maintenance)"
         )
     if healing.surplus_count or healing.misplaced_count:
         yield (
@@ -372,13 +373,13 @@ def healing_lines(healing: HealingStatus) -> Iterator[str]:
             f" {count_text(healing.misplaced_count, 'chunk')} in one rack that could be in several"
         )
     balance = healing.balance
-    apart = f"fills are {balance.spread * 100:.1f} points apart"
+    apart = f"disk usage differs by {balance.spread * 100:.1f} points"
     if balance.state in ("running", "waiting"):
         why = " (waits for repair)" if balance.state == "waiting" else ""
         rate = f", {size_text(balance.rate)}/s" if balance.rate else ""
         yield f"balance: {size_text(balance.left_size)} to move{why}{rate}, {done_text(balance.eta_s)}; {apart}"
     elif balance.state == "settled":
-        yield f"balance: {apart}; no chunk can be moved to better that"
+        yield f"balance: {apart}; no chunk move would improve that"
     elif balance.state == "stopped":
         yield "balance: stopped by an administrator"
 

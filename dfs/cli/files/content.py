@@ -1,4 +1,4 @@
-"""The verbs `truncate`, `concat` and `compact`: they change content and move no bytes, or few."""
+"""The `truncate`, `concat` and `compact` commands, which rearrange the extents of files."""
 
 from __future__ import annotations
 
@@ -6,22 +6,20 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.group import pass_cli, verb
+from dfs.cli.group import command, pass_cli
 from dfs.cli.operands import REMOTE, operands
 from dfs.cli.quantities import Size
 
 
-@verb("truncate")
-@click.option(
-    "-s", "--size", type=Size(), required=True, metavar="SIZE", help="How long each file is to be: 100, 64K, 1M."
-)
+@command("truncate")
+@click.option("-s", "--size", type=Size(), required=True, metavar="SIZE", help="New file size, such as 100, 64K or 1M.")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
 @pass_cli
-def truncate_verb(cli: Cli, paths: tuple[str, ...], size: int) -> None:
-    """Make PATHS as long as SIZE, each atomically.
+def truncate_command(cli: Cli, paths: tuple[str, ...], size: int) -> None:
+    """Shrink or extend each of PATHS to SIZE, atomically.
 
-    What is cut off is gone (a snapshot before keeps it). What is added is a hole: it is read as zeros and needs no
-    space on any server.
+    Truncated data is lost unless a snapshot contains it. Extending a file adds a hole, which reads as zeros and uses no
+    disk space.
     """
     failures = cli.failures()
     for operand in operands(cli, paths, failures):
@@ -30,18 +28,18 @@ def truncate_verb(cli: Cli, paths: tuple[str, ...], size: int) -> None:
     failures.finish()
 
 
-@verb("concat")
+@command("concat")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE, metavar="TARGET SOURCE...")
-@click.option("-k", "--keep", is_flag=True, help="Leave the sources where they are.")
+@click.option("-k", "--keep", is_flag=True, help="Keep the source files.")
 @pass_cli
-def concat_verb(cli: Cli, paths: tuple[str, ...], keep: bool) -> None:
-    """Add the content of SOURCE... at the end of the file TARGET, in one atomic step: no bytes move.
+def concat_command(cli: Cli, paths: tuple[str, ...], keep: bool) -> None:
+    """Append the files SOURCE... to TARGET atomically, without copying data.
 
-    The sources vanish, their content lives on in TARGET. They are added in the order in which they are named; a pattern
-    stands for its matches by name.
+    The sources are removed unless --keep is given. They are appended in argument order; the matches of a pattern are
+    sorted by name.
     """
     if len(paths) < 2:
-        raise click.UsageError("give the file to add to and one or more files to add")
+        raise click.UsageError("specify a target and at least one source")
     failures = cli.failures()
     sources = [operand.path for operand in operands(cli, paths[1:], failures)]
     if not failures.count:
@@ -52,13 +50,14 @@ def concat_verb(cli: Cli, paths: tuple[str, ...], keep: bool) -> None:
     failures.finish()
 
 
-@verb("compact")
+@command("compact")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
 @pass_cli
-def compact_verb(cli: Cli, paths: tuple[str, ...]) -> None:
-    """Merge runs of small extents of the files PATHS into whole chunks; their content stays as it is.
+def compact_command(cli: Cli, paths: tuple[str, ...]) -> None:
+    """Defragment PATHS by merging runs of small extents into full chunks.
 
-    Many small appends and overwrites leave such extents. This program reads them and writes them anew.
+    Many small appends or overwrites fragment a file. The client reads and rewrites these extents; the content does not
+    change.
     """
     failures = cli.failures()
     for operand in operands(cli, paths, failures):

@@ -1,4 +1,4 @@
-"""The verbs `pwd`, `cd`, `mkdir` and `rmdir`: directories. The remote current one is kept in the user's settings."""
+"""The `pwd`, `cd`, `mkdir` and `rmdir` commands. The remote current directory is stored in the user's settings."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ import click
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError
-from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY, expand, operands
 from dfs.errors import DirectoryNotEmpty, NotADirectory
 
 
-@verb("pwd")
+@command("pwd")
 @json_option
 @pass_cli
-def pwd_verb(cli: Cli, as_json: bool) -> None:
-    """Print the remote current directory; relative paths start there."""
+def pwd_command(cli: Cli, as_json: bool) -> None:
+    """Print the remote current directory, against which relative paths are resolved."""
     if as_json:
         output.print_json({"path": cli.settings.cwd})
     else:
         output.line(output.display(cli.settings.cwd))
 
 
-@verb("cd")
+@command("cd")
 @click.argument("path", default="/", type=REMOTE_DIRECTORY)
 @pass_cli
-def cd_verb(cli: Cli, path: str) -> None:
-    """Change the remote current directory to PATH (default: /); `-` goes back to the one before.
+def cd_command(cli: Cli, path: str) -> None:
+    """Change the remote current directory to PATH (default: /); `-` selects the previous one.
 
-    It is kept in your settings and holds for every later command, in any terminal.
+    The directory is saved in your settings and applies to all later commands, in every terminal.
     """
     from dfs.net.parts import Kind
 
@@ -41,23 +41,23 @@ def cd_verb(cli: Cli, path: str) -> None:
     else:
         found = expand(cli, path)
         if len(found) > 1:
-            raise LocalError(f"the pattern {path!r} matches {len(found)} paths; name one directory")
+            raise LocalError(f"the pattern {path!r} matches {len(found)} paths; specify one directory")
         target = found[0].path
     if target != "/" and cli.client.stat(target).kind is not Kind.DIRECTORY:
-        raise NotADirectory(f"{target!r} is a file; give a directory")
+        raise NotADirectory(f"{target!r} is a file, not a directory")
     settings.previous_cwd, settings.cwd = settings.cwd, target
     cli.save_settings()
     if path == "-":
         output.line(output.display(target))
 
 
-@verb("mkdir")
+@command("mkdir")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
-@click.option("-p", "--parents", is_flag=True, help="Make missing parents; an existing directory is fine.")
-@click.option("-v", "--verbose", is_flag=True, help="Say what was made.")
+@click.option("-p", "--parents", is_flag=True, help="Create missing parents; no error if the directory exists.")
+@click.option("-v", "--verbose", is_flag=True, help="Print each directory created.")
 @pass_cli
-def mkdir_verb(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool) -> None:
-    """Make the directories PATHS."""
+def mkdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool) -> None:
+    """Create the directories PATHS."""
     failures = cli.failures()
     for typed in paths:
         with failures.catch():
@@ -67,12 +67,12 @@ def mkdir_verb(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool) -
     failures.finish()
 
 
-@verb("rmdir")
+@command("rmdir")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE_DIRECTORY)
-@click.option("-p", "--parents", is_flag=True, help="Remove the parents named in PATHS, too: a/b/c, a/b, a.")
-@click.option("--ignore-fail-on-non-empty", "tolerant", is_flag=True, help="A directory with content is no failure.")
+@click.option("-p", "--parents", is_flag=True, help="Also remove the parents named in PATHS: a/b/c, a/b, a.")
+@click.option("--ignore-fail-on-non-empty", "tolerant", is_flag=True, help="Ignore directories that are not empty.")
 @pass_cli
-def rmdir_verb(cli: Cli, paths: tuple[str, ...], parents: bool, tolerant: bool) -> None:
+def rmdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, tolerant: bool) -> None:
     """Remove the empty directories PATHS."""
     failures = cli.failures()
     for operand in operands(cli, paths, failures):
@@ -88,7 +88,7 @@ def rmdir_verb(cli: Cli, paths: tuple[str, ...], parents: bool, tolerant: bool) 
 
 
 def _named_parents(typed: str) -> Iterator[str]:
-    """Yield a/b, a for a/b/c: what stands in the path, never the current directory and what is above it."""
+    """Yield a/b and a for a/b/c: only the parents named in the argument, never `.`, `..` or the root."""
     while True:
         typed = typed.rstrip("/").rpartition("/")[0].rstrip("/")
         if typed.rpartition("/")[2] in ("", ".", ".."):

@@ -1,4 +1,4 @@
-"""The verb `find`: search trees by name, type, size and age."""
+"""The command `find`: search trees by name, type, size and age."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
-from dfs.cli.group import F, json_option, pass_cli, stale_option, verb
+from dfs.cli.group import F, command, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.quantities import AgeBound, Bound, Count, SizeBound
 from dfs.formatting import shell_quote
@@ -25,42 +25,58 @@ Condition = Callable[[Operand, FileStatus], bool]
 TYPES: Final = {"f": "file", "d": "directory", "l": "link"}
 
 
-def _not_here(name: str, advice: str) -> Callable[[F], F]:
-    """Declare what `find` has elsewhere, to say how it is done here."""
+def _unsupported(name: str, advice: str) -> Callable[[F], F]:
+    """Declare an unsupported find(1) option that fails with `advice`."""
 
     def refuse(_ctx: click.Context, _parameter: click.Parameter, value: bool) -> None:
         if value:
-            raise click.UsageError(f"find has no {name}; {advice}")
+            raise click.UsageError(f"{name} is not supported; {advice}")
 
     return click.option(name, is_flag=True, is_eager=True, expose_value=False, hidden=True, callback=refuse)
 
 
-@verb("find")
+@command("find")
 @click.argument("paths", nargs=-1, type=REMOTE)
-@click.option("-name", "--name", metavar="GLOB", help="The last component matches, case matters.")
-@click.option("-iname", "--iname", metavar="GLOB", help="The same, case does not matter.")
-@click.option("-path", "--path", "whole", metavar="GLOB", help="The shown path matches; * matches slashes, too.")
-@click.option("-type", "--type", "kind", type=click.Choice([*TYPES]), help="Files, directories or links only.")
-@click.option("-size", "--size", type=SizeBound(), metavar="[+-]N[kMG]", help="Files larger (+), smaller (-) than N.")
-@click.option("-mtime", "--mtime", type=AgeBound(86400), metavar="[+-]N", help="Older (+), younger (-) than N days.")
-@click.option("-mmin", "--mmin", type=AgeBound(60), metavar="[+-]N", help="The same in minutes.")
-@click.option("-empty", "--empty", is_flag=True, help="Empty files and empty directories.")
-@click.option("-maxdepth", "--maxdepth", type=Count(0), metavar="N", help="Go down at most this many levels.")
+@click.option("-name", "--name", metavar="GLOB", help="Match the base name against GLOB.")
+@click.option("-iname", "--iname", metavar="GLOB", help="Like -name, but case-insensitive.")
+@click.option("-path", "--path", "whole", metavar="GLOB", help="Match the printed path against GLOB; * also matches /.")
 @click.option(
-    "-mindepth", "--mindepth", type=Count(0), metavar="N", default=0, help="Leave out fewer levels than this."
+    "-type",
+    "--type",
+    "kind",
+    type=click.Choice([*TYPES]),
+    help="Match only files (f), directories (d) or symbolic links (l).",
+)
+@click.option(
+    "-size", "--size", type=SizeBound(), metavar="[+-]N[kMG]", help="Match files larger (+) or smaller (-) than N."
+)
+@click.option(
+    "-mtime",
+    "--mtime",
+    type=AgeBound(86400),
+    metavar="[+-]N",
+    help="Match entries modified more (+) or less (-) than N days ago.",
+)
+@click.option("-mmin", "--mmin", type=AgeBound(60), metavar="[+-]N", help="Like -mtime, in minutes.")
+@click.option("-empty", "--empty", is_flag=True, help="Match empty files and directories.")
+@click.option("-maxdepth", "--maxdepth", type=Count(0), metavar="N", help="Descend at most N levels.")
+@click.option(
+    "-mindepth", "--mindepth", type=Count(0), metavar="N", default=0, help="Skip entries fewer than N levels deep."
 )
 @click.option("-print", "--print", is_flag=True, expose_value=False, hidden=True)
-@click.option("-delete", "--delete", "deletes", is_flag=True, help="Remove what is found: files into the trash.")
-@click.option("-0", "--null", "-print0", "--print0", "is_raw", is_flag=True, help="Raw names, ended by NUL.")
-@_not_here("-exec", "`dfs find … -0 | xargs -0 COMMAND` calls a command with what is found")
-@_not_here("-ls", "`dfs find … -0 | xargs -0 dfs ls -ld` shows more")
-@_not_here("-newer", "-mtime and -mmin compare times with now")
-@_not_here("-o", "all conditions must hold; search once for each")
-@_not_here("-not", "conditions cannot be turned round")
+@click.option("-delete", "--delete", "deletes", is_flag=True, help="Delete the matches; files go to the trash.")
+@click.option(
+    "-0", "--null", "-print0", "--print0", "is_raw", is_flag=True, help="Print unescaped names, each terminated by NUL."
+)
+@_unsupported("-exec", "use `dfs find … -0 | xargs -0 COMMAND`")
+@_unsupported("-ls", "use `dfs find … -0 | xargs -0 dfs ls -ld`")
+@_unsupported("-newer", "use -mtime or -mmin to compare with the current time")
+@_unsupported("-o", "all conditions must match; run one search per alternative")
+@_unsupported("-not", "conditions cannot be negated")
 @json_option
 @stale_option
 @pass_cli
-def find_verb(
+def find_command(
     cli: Cli,
     /,
     paths: tuple[str, ...],
@@ -71,10 +87,10 @@ def find_verb(
     as_json: bool,
     **wanted: Any,
 ) -> None:
-    """Search below PATHS (default: the current directory) for what meets all conditions.
+    """Search PATHS (default: the current directory) for entries that match all conditions.
 
-    Options may have one dash or two. Names are escaped as in `ls`; use -0 for scripts. With -delete nothing is printed,
-    and only directories go that are empty, or have become so.
+    Options take one or two dashes. Names are escaped as in `ls`; use -0 in scripts. -delete prints nothing, and removes
+    a directory only if it is empty by then.
     """
     conditions = list(_conditions(**wanted))
     may_change = any(wanted[name] for name in ("empty", "size", "mtime", "mmin"))
@@ -90,11 +106,11 @@ def find_verb(
         if depth >= mindepth and is_wanted(operand, status)
     )
     if deletes:
-        for operand, status in reversed(list(found)):  # what is in a directory before the directory
+        for operand, status in reversed(list(found)):  # children before their parent
             with failures.catch():
                 if status.kind is Kind.DIRECTORY:
                     cli.client.remove_directory(operand.path)
-                elif may_change and not status.link and not is_wanted(operand, _as_now(cli, operand.path)):
+                elif may_change and not status.link and not is_wanted(operand, _current_status(cli, operand.path)):
                     continue
                 else:
                     cli.client.delete(operand.path)
@@ -108,12 +124,12 @@ def find_verb(
     codes = [failure["code"] for failure in failures.kept]
     if codes == ["not_found"] and len(paths) == 1 and not (conditions or "/" in paths[0]):
         command = f"dfs find -name {shell_quote(paths[0])}"
-        click.echo(f"dfs: {cli.verb}: `{command}` looks for that name everywhere below", err=True)
+        click.echo(f"dfs: {cli.command}: `{command}` searches for that name recursively", err=True)
     failures.finish()
 
 
-def _as_now(cli: Cli, path: str) -> FileStatus:
-    """Return the status of a file that others may append to, of which listings tell late, and its time not at all."""
+def _current_status(cli: Cli, path: str) -> FileStatus:
+    """Return a file's up-to-date status; listings lag behind appends, which do not update the mtime."""
     status = cli.client.stat(path)
     pages = cli.client.inspection.survey(path, with_tails=True)
     is_growing = any(chunk.is_open for page in pages for chunk in page.chunks)
@@ -165,7 +181,7 @@ def _basename(operand: Operand) -> str:
 def _walk(
     cli: Cli, root: Operand, status: FileStatus, depth_max: int | None, failures: Failures
 ) -> Iterator[tuple[Operand, FileStatus, int]]:
-    """Yield (operand, status, depth), a directory before its content; memory holds one page per level."""
+    """Yield (operand, status, depth) in pre-order, holding one listing page per level in memory."""
     yield root, status, 0
     stack: list[tuple[Operand, Iterator[FileStatus]]] = []
     if status.kind is Kind.DIRECTORY and depth_max != 0:

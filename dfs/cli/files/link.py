@@ -1,4 +1,4 @@
-"""The verb `ln`: symbolic links."""
+"""The `ln` command: create symbolic links."""
 
 from __future__ import annotations
 
@@ -7,26 +7,34 @@ import click
 from dfs import paths as path_rules
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError
-from dfs.cli.group import pass_cli, verb
+from dfs.cli.group import command, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.client.links import leads_to
 from dfs.errors import NotFound
 from dfs.net.parts import Kind
 
 
-@verb("ln")
+@command("ln")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE, metavar="TARGET... [LINK]")
-@click.option("-s", "--symbolic", is_flag=True, help="Make symbolic links; there are no others.")
-@click.option("-f", "--force", is_flag=True, help="Replace a file or link that has the name.")
-@click.option("-n", "--no-dereference", "is_itself", is_flag=True, help="Do not go into a LINK that names a directory.")
+@click.option("-s", "--symbolic", is_flag=True, help="Create symbolic links (required; hard links are not supported).")
+@click.option("-f", "--force", is_flag=True, help="Replace an existing file or link.")
+@click.option(
+    "-n",
+    "--no-dereference",
+    "is_itself",
+    is_flag=True,
+    help="Do not follow LINK if it is a symbolic link to a directory.",
+)
 @pass_cli
-def ln_verb(cli: Cli, paths: tuple[str, ...], symbolic: bool, force: bool, is_itself: bool) -> None:
-    """Make the symbolic link LINK that names TARGET, which is kept as it is typed.
+def ln_command(cli: Cli, paths: tuple[str, ...], symbolic: bool, force: bool, is_itself: bool) -> None:
+    """Create a symbolic link LINK that points to TARGET. TARGET is stored verbatim.
 
-    Without LINK, or where it is a directory, the links have the names of their targets.
+    If LINK is omitted or is a directory, each link gets the base name of its target.
     """
     if not symbolic:
-        raise click.UsageError("there are no hard links: add -s, or make a copy that takes no space with `dfs cp`")
+        raise click.UsageError(
+            "hard links are not supported; add -s, or use `dfs cp` for a copy that takes no extra space"
+        )
     targets, link = (paths, ".") if len(paths) == 1 else (paths[:-1], paths[-1])
     place = cli.resolve(link)
     try:
@@ -35,7 +43,7 @@ def ln_verb(cli: Cli, paths: tuple[str, ...], symbolic: bool, force: bool, is_it
     except NotFound:
         is_directory = False
     if (len(targets) > 1 or link.endswith("/")) and not is_directory:
-        raise LocalError(f"{link!r} is no directory; `dfs mkdir` makes one")
+        raise LocalError(f"{link!r} is not a directory; create it with `dfs mkdir`")
     failures = cli.failures()
     for target in targets:
         with failures.catch():

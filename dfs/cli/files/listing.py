@@ -1,4 +1,4 @@
-"""The verbs `ls` and `tree`: directories and files as names, columns, long lines, a drawing or JSON."""
+"""The `ls` and `tree` commands."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ import click
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
-from dfs.cli.group import human_option, json_option, pass_cli, stale_option, verb
+from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY, Operand, operands, statuses
 from dfs.cli.owners import group_name, user_name
 from dfs.cli.quantities import Count
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import PATH_DEPTH_MAX
 
-LONG_ROWS: Final = 1000  # rows that are aligned together; a larger directory is printed in pieces
-LINE_WIDTH: Final = 80  # when the terminal does not tell
+LONG_ROWS: Final = 1000  # rows aligned together; larger directories are printed in batches
+LINE_WIDTH: Final = 80  # fallback if the terminal width is unknown
 Entry = tuple[Operand, FileStatus]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Style:
-    """How to list."""
+    """The output options of `ls`."""
 
     form: str  # json, null, long, columns, lines
     human: bool
@@ -42,24 +42,36 @@ class Style:
     in_numbers: bool
 
 
-@verb("ls")
+@command("ls")
 @click.argument("paths", nargs=-1, type=REMOTE)
-@click.option("-l", "--long", "is_long", is_flag=True, help="Mode, replicas, owner, group, size, time and name.")
-@click.option("-n", "--numeric-uid-gid", "in_numbers", is_flag=True, help="The same with numbers, also in a pipe.")
+@click.option("-l", "--long", "is_long", is_flag=True, help="Show mode, replicas, owner, group, size, time and name.")
+@click.option(
+    "-n",
+    "--numeric-uid-gid",
+    "in_numbers",
+    is_flag=True,
+    help="Like -l, with numeric IDs, and all columns even in a pipe.",
+)
 @human_option
-@click.option("-R", "--recursive", is_flag=True, help="List what is below, too.")
-@click.option("-t", "by_time", is_flag=True, help="Newest first.")
-@click.option("-S", "by_size", is_flag=True, help="Largest first.")
+@click.option("-R", "--recursive", is_flag=True, help="List subdirectories recursively.")
+@click.option("-t", "by_time", is_flag=True, help="Sort by time, newest first.")
+@click.option("-S", "by_size", is_flag=True, help="Sort by size, largest first.")
 @click.option("-r", "--reverse", "is_reversed", is_flag=True, help="Reverse the order.")
-@click.option("-d", "--directory", "as_themselves", is_flag=True, help="Directories themselves, not their content.")
-@click.option("-1", "in_lines", is_flag=True, help="One name per line (so anyway in a pipe).")
-@click.option("-C", "in_columns", is_flag=True, help="Names in columns (so anyway on a terminal).")
-@click.option("-0", "--null", "is_raw", is_flag=True, help="Raw names, each ended by NUL (for xargs -0).")
-@click.option("-a", "-A", "--all", is_flag=True, expose_value=False, hidden=True, help="Nothing is ever hidden.")
+@click.option(
+    "-d", "--directory", "as_themselves", is_flag=True, help="List directories themselves, not their contents."
+)
+@click.option("-1", "in_lines", is_flag=True, help="Print one name per line (default in a pipe).")
+@click.option("-C", "in_columns", is_flag=True, help="Print names in columns (default on a terminal).")
+@click.option(
+    "-0", "--null", "is_raw", is_flag=True, help="Print unescaped names, each terminated by NUL (for xargs -0)."
+)
+@click.option(
+    "-a", "-A", "--all", is_flag=True, expose_value=False, hidden=True, help="Ignored; dot files are always listed."
+)
 @json_option
 @stale_option
 @pass_cli
-def ls_verb(
+def ls_command(
     cli: Cli,
     /,
     paths: tuple[str, ...],
@@ -73,10 +85,10 @@ def ls_verb(
 ) -> None:
     """List PATHS (default: the current directory).
 
-    In a pipe `-l` gives the columns that scripts know: type, replicas, size, date, time, name; `-n` gives all.
+    In a pipe, `-l` prints a fixed set of columns: type, replicas, size, date, time and name. `-n` prints all columns.
 
-    Names are shown with control characters escaped (`\\n`) and backslashes doubled; `-0` and `--json` give them
-    exactly. The size of a directory is that of all files below it.
+    Control characters in names are escaped (`\\n`) and backslashes are doubled; `-0` and `--json` preserve names
+    exactly. The size of a directory is the total size of the files under it.
     """
     form = "columns" if in_columns or (sys.stdout.isatty() and not in_lines) else "lines"
     form = "null" if is_raw else "json" if as_json else "long" if is_long or in_numbers else form
@@ -120,7 +132,7 @@ def _list(cli: Cli, typed: tuple[str, ...], style: Style, failures: Failures) ->
 def _groups(
     cli: Cli, directories: list[Operand], style: Style, failures: Failures
 ) -> Iterator[tuple[Operand, Iterable[Entry]]]:
-    """Yield each directory with its entries in order; those below follow their parent when recursive."""
+    """Yield each directory with its sorted entries; if recursive, subdirectories follow their parent."""
 
     def listed(operand: Operand) -> Iterator[Entry]:
         entries = ((operand.child(status.path), status) for status in cli.client.list(operand.path))
@@ -187,22 +199,22 @@ def _long_row(name: str, status: FileStatus, style: Style) -> tuple[str, ...]:
     return mode, replicas, user(status.uid), group(status.gid), size, time, name
 
 
-@verb("tree")
+@command("tree")
 @click.argument("paths", nargs=-1, type=REMOTE_DIRECTORY)
-@click.option("-L", "--level", type=Count(1), metavar="N", help="Go down at most this many levels.")
-@click.option("-d", "directories_only", is_flag=True, help="Directories only.")
+@click.option("-L", "--level", type=Count(1), metavar="N", help="Descend at most N levels.")
+@click.option("-d", "directories_only", is_flag=True, help="List directories only.")
 @click.option("-s", "--size", "with_sizes", is_flag=True, help="Show sizes.")
 @human_option
 @json_option
 @stale_option
 @pass_cli
-def tree_verb(cli: Cli, /, paths: tuple[str, ...], as_json: bool, **options: Any) -> None:
-    """Draw the tree below PATHS (default: the current directory)."""
+def tree_command(cli: Cli, /, paths: tuple[str, ...], as_json: bool, **options: Any) -> None:
+    """Print the directory tree of PATHS (default: the current directory)."""
     failures = cli.failures()
     tree = _Tree(cli, **options)
     found: list[dict[str, Any]] = []
     if as_json:
-        sys.setrecursionlimit(max(sys.getrecursionlimit(), 10 * PATH_DEPTH_MAX))  # JSON nests as deep as the names
+        sys.setrecursionlimit(max(sys.getrecursionlimit(), 10 * PATH_DEPTH_MAX))  # the JSON nests as deeply as the tree
     for operand in operands(cli, paths or (".",), failures):
         with failures.catch():
             status = cli.client.stat(operand.path)
@@ -220,7 +232,7 @@ def tree_verb(cli: Cli, /, paths: tuple[str, ...], as_json: bool, **options: Any
 
 
 class _Tree:
-    """One walk of `tree`: counts what it shows."""
+    """One traversal of `tree`, with counts of the entries printed."""
 
     def __init__(self, cli: Cli, level: int | None, directories_only: bool, with_sizes: bool, human: bool) -> None:
         self._client = cli.client
@@ -231,7 +243,7 @@ class _Tree:
         self.counts = {Kind.DIRECTORY: 0, Kind.FILE: 0}
 
     def draw(self, operand: Operand, status: FileStatus) -> None:
-        """Print a root and all below it, one line at a time; memory holds one listing per level."""
+        """Print a tree line by line, holding one listing per level in memory."""
         output.line(self._label(operand.shown, status))
         if status.kind is Kind.FILE:
             self.counts[Kind.FILE] += 1
@@ -262,7 +274,7 @@ class _Tree:
         return f"[{output.size_column(status.size, human=self._human):>6}]  {shown}"
 
     def _children(self, operand: Operand, depth: int) -> Iterator[tuple[Operand, FileStatus, bool]]:
-        """Yield (child, status, is_last) of a directory, nothing below the last level."""
+        """Yield (child, status, is_last) for a directory; nothing beyond the depth limit."""
         if self._level is not None and depth >= self._level:
             return
         held: FileStatus | None = None

@@ -1,4 +1,4 @@
-"""The verb `lock`: one command at a time, over all machines."""
+"""The `lock` command: run a program while holding a cluster-wide file lock."""
 
 from __future__ import annotations
 
@@ -9,29 +9,35 @@ import click
 
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, EXIT_NOT_FOUND, LocalError
-from dfs.cli.group import pass_cli, verb
+from dfs.cli.group import command, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.errors import FileLocked
 
-EXIT_SIGNALLED: Final = 128  # plus the number of the signal, as shells have it
+EXIT_SIGNALLED: Final = 128  # plus the signal number, as in shells
 
 
-@verb("lock", context_settings={"allow_interspersed_args": False})
+@command("lock", context_settings={"allow_interspersed_args": False})
 @click.argument("path", type=REMOTE)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND...")
-@click.option("-s", "--shared", is_flag=True, help="Let others who say --shared run at the same time.")
-@click.option("-n", "--nonblock", is_flag=True, help="End at once when the file is locked.")
-@click.option("-w", "--wait", type=click.FloatRange(min=0), metavar="SECONDS", help="Wait for at most so long.")
+@click.option("-s", "--shared", is_flag=True, help="Take a shared lock instead of an exclusive one.")
+@click.option("-n", "--nonblock", is_flag=True, help="Fail immediately if the file is locked.")
+@click.option(
+    "-w",
+    "--wait",
+    type=click.FloatRange(min=0),
+    metavar="SECONDS",
+    help="Fail if the lock is not acquired within SECONDS.",
+)
 @click.option(
     "-E",
     "--conflict-exit-code",
     type=click.IntRange(0, 255),
     default=EXIT_FAILED,
     metavar="CODE",
-    help="The exit code when the file stays locked (default 1).",
+    help="Exit code if the lock is not acquired (default 1).",
 )
 @pass_cli
-def lock_verb(
+def lock_command(
     cli: Cli,
     path: str,
     command: tuple[str, ...],
@@ -40,13 +46,13 @@ def lock_verb(
     wait: float | None,
     conflict_exit_code: int,
 ) -> None:
-    """Run COMMAND while the file PATH is locked against all others who lock it, on whatever machine.
+    """Run COMMAND while holding a cluster-wide advisory lock on the file PATH.
 
-    A missing file is made. The exit code is that of COMMAND. See flock(1), whose options these are.
+    PATH is created if it does not exist. The exit code is that of COMMAND. The options follow flock(1).
     """
     command = command[command[0] == "--" :]
     if not command:
-        raise click.UsageError("there is no COMMAND behind `--`")
+        raise click.UsageError("missing COMMAND after `--`")
     try:
         with cli.client.lock(cli.resolve(path), shared=shared, timeout_s=0.0 if nonblock else wait):
             code = _run(command)
@@ -56,14 +62,14 @@ def lock_verb(
 
 
 def _run(command: tuple[str, ...]) -> int:
-    """Run a program to its end, whatever happens to this one: the file stays locked until then."""
+    """Run a program and wait for it to exit, even if interrupted, so that the lock is held until then."""
     try:
-        process = subprocess.Popen(command)  # noqa: S603 - what the user typed
+        process = subprocess.Popen(command)  # noqa: S603 - the user's own command
     except FileNotFoundError:
-        raise LocalError(f"there is no program {command[0]!r}", EXIT_NOT_FOUND) from None
+        raise LocalError(f"program {command[0]!r} not found", EXIT_NOT_FOUND) from None
     try:
         return process.wait()
-    except BaseException:  # Ctrl-C reaches both, SIGTERM this one
+    except BaseException:  # Ctrl-C reaches both processes, but SIGTERM only this one
         process.terminate()
         process.wait()
         raise

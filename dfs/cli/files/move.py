@@ -1,4 +1,4 @@
-"""The verbs `rm`, `cp` and `mv`."""
+"""The commands `rm`, `cp` and `mv`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dfs.cli import output
 from dfs.cli.context import Cli, without_address
 from dfs.cli.exit_codes import LocalError, report
 from dfs.cli.files.trash import grace_text
-from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, NewNames, Operand, expand, has_magic, operands
 from dfs.client.links import is_link_to
 from dfs.errors import AlreadyExists, InvalidName, IsADirectory, NotADirectory, NotFound
@@ -24,17 +24,19 @@ from dfs.net.messages import DeleteReply
 from dfs.net.parts import FileStatus, Kind
 
 
-@verb("rm")
+@command("rm")
 @click.argument("paths", nargs=-1, type=REMOTE)
-@click.option("-r", "-R", "--recursive", is_flag=True, help="Directories with all they hold.")
-@click.option("-f", "--force", is_flag=True, help="What does not exist is no failure.")
-@click.option("--skip-trash", "-skipTrash", is_flag=True, help="Give the space back at once; no way back.")
+@click.option("-r", "-R", "--recursive", is_flag=True, help="Remove directories and their contents.")
+@click.option("-f", "--force", is_flag=True, help="Ignore nonexistent paths.")
+@click.option("--skip-trash", "-skipTrash", is_flag=True, help="Delete permanently, bypassing the trash.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
-@click.option("-i", "--interactive", "asks", is_flag=True, help="Ask before each.")
-@click.option("-v", "--verbose", is_flag=True, expose_value=False, hidden=True, help="Each is told anyway.")
+@click.option("-i", "--interactive", "asks", is_flag=True, help="Prompt before each removal.")
+@click.option(
+    "-v", "--verbose", is_flag=True, expose_value=False, hidden=True, help="Ignored; removals are printed by default."
+)
 @json_option
 @pass_cli
-def rm_verb(
+def rm_command(
     cli: Cli,
     paths: tuple[str, ...],
     recursive: bool,
@@ -44,14 +46,14 @@ def rm_verb(
     asks: bool,
     as_json: bool,
 ) -> None:
-    """Move PATHS to the trash, from where `dfs undelete PATH` brings them back until they expire."""
+    """Move PATHS to the trash. `dfs undelete PATH` can restore them until they expire."""
     if not paths and not force:
-        raise click.UsageError("nothing to remove; give one or more paths")
+        raise click.UsageError("nothing to remove; specify at least one path")
     failures = cli.failures()
     removed: list[dict[str, Any]] = []
     grace = grace_text(cli) if skip_trash and not (as_json or quiet) else ""
     for operand in operands(cli, _present(cli, paths) if force else paths, failures):
-        if asks and not is_agreed(f"remove {operand.shown}?"):
+        if asks and not confirm(f"remove {operand.shown}?"):
             continue
         with failures.catch():
             try:
@@ -70,14 +72,14 @@ def rm_verb(
     failures.finish()
 
 
-def is_agreed(question: str) -> bool:
-    """Ask on stderr; anything but a yes, as the end of stdin, is a no."""
+def confirm(question: str) -> bool:
+    """Prompt on stderr; any answer other than yes, including end of input, means no."""
     print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 def _present(cli: Cli, typed: Iterable[str]) -> Iterable[str]:
-    """Leave out the patterns that match nothing."""
+    """Yield the arguments, omitting patterns that match nothing."""
     for text in typed:
         try:
             if has_magic(text):
@@ -111,21 +113,30 @@ def _removal_text(operand: Operand, reply: DeleteReply, grace: str) -> str:
     return f"removed {what}: in the trash until {output.local_time(reply.expires_ms)}, see `dfs undelete`"
 
 
-@verb("cp")
+@command("cp")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE, metavar="SOURCE... TARGET")
-@click.option("-r", "-R", "-a", "--recursive", is_flag=True, help="Directories with all they hold.")
+@click.option("-r", "-R", "-a", "--recursive", is_flag=True, help="Copy directories recursively.")
 @click.option("-f", "--force", is_flag=True, help="Replace existing files.")
-@click.option("-T", "--no-target-directory", "exact", is_flag=True, help="TARGET is the new name, never a place.")
-@click.option("-i", "--interactive", "asks", is_flag=True, help="Ask before a file is replaced.")
-@click.option("-v", "--verbose", is_flag=True, help="Say what was copied.")
-@click.option("-p", "--preserve", is_flag=True, expose_value=False, hidden=True, help="Times are always kept.")
+@click.option(
+    "-T",
+    "--no-target-directory",
+    "exact",
+    is_flag=True,
+    help="Treat TARGET as the final name, not a directory to copy into.",
+)
+@click.option("-i", "--interactive", "asks", is_flag=True, help="Prompt before replacing a file.")
+@click.option("-v", "--verbose", is_flag=True, help="Print each path copied.")
+@click.option(
+    "-p", "--preserve", is_flag=True, expose_value=False, hidden=True, help="Ignored; timestamps are always preserved."
+)
 @pass_cli
-def cp_verb(
+def cp_command(
     cli: Cli, paths: tuple[str, ...], recursive: bool, force: bool, exact: bool, asks: bool, verbose: bool
 ) -> None:
-    """Copy SOURCE... TARGET inside the cluster: no bytes move, the copy shares the chunks of its source.
+    """Copy SOURCE... to TARGET within the cluster.
 
-    An existing directory as TARGET gets the copies under their own names.
+    No data is transferred: a copy shares the chunks of its source. If TARGET is an existing directory, the sources are
+    copied into it.
     """
 
     def copy(source: Operand, target: str) -> bool:
@@ -142,24 +153,30 @@ def cp_verb(
     _to_target(cli, paths, copy, exact=exact, asks=asks, verbose=verbose)
 
 
-@verb("mv")
+@command("mv")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE, metavar="SOURCE... TARGET")
-@click.option("-f", "--force", is_flag=True, help="Replace an existing file (this is the default, as in Unix).")
-@click.option("-n", "--no-clobber", is_flag=True, help="Leave a source alone whose target exists.")
-@click.option("-T", "--no-target-directory", "exact", is_flag=True, help="TARGET is the new name, never a place.")
-@click.option("-i", "--interactive", "asks", is_flag=True, help="Ask before a file is replaced.")
-@click.option("-v", "--verbose", is_flag=True, help="Say what was moved.")
+@click.option("-f", "--force", is_flag=True, help="Replace an existing file (the default).")
+@click.option("-n", "--no-clobber", is_flag=True, help="Skip a source if its target exists.")
+@click.option(
+    "-T",
+    "--no-target-directory",
+    "exact",
+    is_flag=True,
+    help="Treat TARGET as the final name, not a directory to move into.",
+)
+@click.option("-i", "--interactive", "asks", is_flag=True, help="Prompt before replacing a file.")
+@click.option("-v", "--verbose", is_flag=True, help="Print each path moved.")
 @pass_cli
-def mv_verb(
+def mv_command(
     cli: Cli, paths: tuple[str, ...], force: bool, no_clobber: bool, exact: bool, asks: bool, verbose: bool
 ) -> None:
-    """Move or rename SOURCE... TARGET, each in one atomic step.
+    """Move or rename SOURCE... to TARGET. Each move is atomic.
 
-    An existing directory as TARGET takes the sources in under their own names. An existing file is replaced; a
-    directory never is.
+    If TARGET is an existing directory, the sources are moved into it. An existing file is replaced; an existing
+    directory is never replaced.
     """
     if force and no_clobber:
-        raise click.UsageError("-f and -n contradict each other; give one of them")
+        raise click.UsageError("-f and -n are mutually exclusive")
 
     def move(source: Operand, target: str) -> bool:
         try:
@@ -168,7 +185,7 @@ def mv_verb(
             if no_clobber:
                 return False
             if is_link_to(cli.client, source.path, target):
-                raise LocalError(f"{source.typed!r} and {target!r} are the same file: nothing is moved") from None
+                raise LocalError(f"{source.typed!r} and {target!r} are the same file; nothing was moved") from None
             cli.client.rename(source.path, target, overwrite=True)
         return True
 
@@ -178,18 +195,20 @@ def mv_verb(
 def _to_target(
     cli: Cli, typed: tuple[str, ...], act: Callable[[Operand, str], bool], *, exact: bool, asks: bool, verbose: bool
 ) -> None:
-    """Call `act(source, full target path)` for each source of a `SOURCE... TARGET` line; it returns whether it did."""
+    """Call `act(source, target path)` for each source in `SOURCE... TARGET`; `act` returns False if it skipped."""
     if len(typed) < 2:
-        raise click.UsageError("give one or more sources and a target")
+        raise click.UsageError("specify at least one source and a target")
     failures = cli.failures()
     sources = list(operands(cli, typed[:-1], failures))
     if exact and (len(typed) > 2 or len(sources) > 1):
-        raise click.UsageError("with -T give one source and one target")
+        raise click.UsageError("-T requires exactly one source and one target")
     target = cli.resolve(typed[-1])
     status = None if exact else _status_or_none(cli, target)
     is_directory = status is not None and status.kind is Kind.DIRECTORY
     if not is_directory and (len(typed) > 2 or len(sources) > 1):
-        raise NotADirectory(f"target {typed[-1]!r} is not a directory; several sources need one (`dfs mkdir` makes it)")
+        raise NotADirectory(
+            f"target {typed[-1]!r} is not a directory, which multiple sources require; create it with `dfs mkdir`"
+        )
     if not is_directory and typed[-1].endswith("/") and status is not None:
         raise NotADirectory(f"target {typed[-1]!r} is a file, not a directory")
     with contextlib.suppress(InvalidName):  # already reported as a failed operand
@@ -198,9 +217,9 @@ def _to_target(
     for source in sources:
         with failures.catch():
             if not is_directory and typed[-1].endswith("/") and cli.client.stat(source.path).kind is Kind.FILE:
-                raise NotFound(f"target directory {typed[-1]!r} does not exist; `dfs mkdir` makes it")
+                raise NotFound(f"target directory {typed[-1]!r} does not exist; create it with `dfs mkdir`")
             if is_directory and source.path == "/":
-                raise LocalError("the root directory has no name to put it under; name its entries, as in /*")
+                raise LocalError("cannot place the root directory inside another directory; use /* for its entries")
             own = path_rules.join(target, path_rules.basename(source.path)) if is_directory else target
             if not names.take(own, source.path):
                 continue
@@ -211,7 +230,7 @@ def _to_target(
                 names.free(own)
                 if not os.path.lexists(source.typed) or cli.client.exists(source.path):
                     raise
-                raise NotFound(f"{error}; the local file of that name is stored with `dfs put`") from error
+                raise NotFound(f"{error}; to upload the local file of that name, use `dfs put`") from error
     failures.finish()
 
 
@@ -230,7 +249,7 @@ def _warn_of_local_operand(cli: Cli, typed: tuple[str, ...]) -> None:
         return
     words = ["dfs", command, *(["--"] if any(word.startswith("-") for word in typed) else []), *map(shell_quote, typed)]
     where = f"{operand!r} is {cli.resolve(operand)!r} in the cluster, not a local path"
-    report(cli.verb, f"warning: {where}; to {action}, use `{' '.join(words)}`")
+    report(cli.command, f"warning: {where}; to {action}, use `{' '.join(words)}`")
 
 
 def _is_directory(cli: Cli, path: str) -> bool:
@@ -238,9 +257,9 @@ def _is_directory(cli: Cli, path: str) -> bool:
 
 
 def _is_declined(cli: Cli, target: str) -> bool:
-    """Ask when a file would be replaced; return whether it shall stay."""
+    """Prompt if `target` is an existing file; return True if the user declines to replace it."""
     status = _status_or_none(cli, target)
-    return status is not None and status.kind is Kind.FILE and not is_agreed(f"replace {output.display(target)}?")
+    return status is not None and status.kind is Kind.FILE and not confirm(f"replace {output.display(target)}?")
 
 
 def _status_or_none(cli: Cli, path: str) -> FileStatus | None:

@@ -1,4 +1,4 @@
-"""The verbs `chmod`, `chown` and `chgrp`: modes as coreutils read them, owners by name or number."""
+"""The `chmod`, `chown` and `chgrp` commands, with the mode and owner syntax of coreutils."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Final
 import click
 
 from dfs.cli.context import Cli
-from dfs.cli.group import pass_cli, verb
+from dfs.cli.group import command, pass_cli
 from dfs.cli.operands import REMOTE, operands
 from dfs.cli.owners import group_number, user_number
 from dfs.client.parallel import Cancellation, in_order
 from dfs.errors import DfsError
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
-AT_ONCE: Final = 16  # changes of a tree that are under way
+CONCURRENCY: Final = 16  # concurrent requests during a recursive change
 _OCTAL: Final = re.compile(r"[0-7]{1,5}")
 _CLAUSE: Final = re.compile(r"([ugoa]*)((?:[-+=](?:[rwxXst]+|[ugo]|))+)")
 _STEP: Final = re.compile(r"([-+=])([rwxXstugo]*)")
@@ -29,21 +29,21 @@ Change = Callable[[FileStatus], NewAttributes | None]
 
 
 class Mode(click.ParamType):  # type: ignore[type-arg]
-    """A mode as it is typed, checked."""
+    """An octal or symbolic mode, validated but not yet applied."""
 
     name = "mode"
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
         if not _OCTAL.fullmatch(value) and not all(_CLAUSE.fullmatch(clause) for clause in value.split(",")):
-            self.fail(f"{value!r} is no mode; write 644, u+x, go-w, a=rX", param, ctx)
+            self.fail(f"invalid mode {value!r}; examples: 644, u+x, go-w, a=rX", param, ctx)
         return value
 
 
 def changed_mode(text: str, mode: int, umask: int) -> int:
-    """Return the permissions that a typed mode makes of `mode` (as st_mode), as chmod(1) does.
+    """Apply the mode expression `text` to the st_mode value `mode`, as chmod(1) does; return the permission bits.
 
-    A directory keeps its set-ID bits unless they are named, or there are five digits. A clause that names nobody is for
-    all, but for the bits of `umask`.
+    A directory keeps its set-ID bits unless the expression names them or has five digits. A clause without u, g, o or a
+    applies to all, except for the bits in `umask`.
     """
     set_ids = stat.S_ISUID | stat.S_ISGID if stat.S_ISDIR(mode) else 0
     if _OCTAL.fullmatch(text):
@@ -52,10 +52,10 @@ def changed_mode(text: str, mode: int, umask: int) -> int:
     is_directory, mode = bool(set_ids), mode & _ALL
     for clause in text.split(","):
         match = _CLAUSE.fullmatch(clause)
-        assert match is not None, "it was checked when it was typed"
+        assert match is not None, "Mode.convert validated the clause"
         affected = _ALL if "a" in match[1] else sum({_AFFECTED[person] for person in match[1]})
         for operator, letters in _STEP.findall(match[2]):
-            value = _meant(letters, mode, is_directory=is_directory)
+            value = _permission_bits(letters, mode, is_directory=is_directory)
             kept = set_ids & ~(value & (affected or _ALL))
             value &= (affected or ~umask) & ~kept
             if operator == "+":
@@ -67,8 +67,8 @@ def changed_mode(text: str, mode: int, umask: int) -> int:
     return mode
 
 
-def _meant(letters: str, mode: int, *, is_directory: bool) -> int:
-    """Return the bits that letters stand for, for everybody."""
+def _permission_bits(letters: str, mode: int, *, is_directory: bool) -> int:
+    """Return the bits that permission letters denote, for user, group and others alike."""
     value = 0
     for letter in letters:
         if letter in _SHIFTS:
@@ -78,15 +78,15 @@ def _meant(letters: str, mode: int, *, is_directory: bool) -> int:
     return value
 
 
-@verb("chmod")
+@command("chmod")
 @click.argument("mode", type=Mode())
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
-@click.option("-R", "--recursive", is_flag=True, help="All that is below, too; symbolic links stay as they are.")
+@click.option("-R", "--recursive", is_flag=True, help="Change directories recursively, skipping symbolic links.")
 @pass_cli
-def chmod_verb(cli: Cli, mode: str, paths: tuple[str, ...], recursive: bool) -> None:
-    """Set the permissions of PATHS: MODE is octal (755) or symbolic (u+x, go-w, a=rX).
+def chmod_command(cli: Cli, mode: str, paths: tuple[str, ...], recursive: bool) -> None:
+    """Set the permissions of PATHS. MODE is octal (755) or symbolic (u+x, go-w, a=rX).
 
-    They are kept and shown. They refuse nobody anything.
+    The masters store permissions but do not enforce them. On a mount, the kernel enforces them.
     """
     umask = current_umask()
 
@@ -96,16 +96,18 @@ def chmod_verb(cli: Cli, mode: str, paths: tuple[str, ...], recursive: bool) -> 
     _change(cli, paths, change, recursive=recursive)
 
 
-@verb("chown")
+@command("chown")
 @click.argument("owner", metavar="OWNER[:GROUP]")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
-@click.option("-R", "--recursive", is_flag=True, help="All that is below, too.")
-@click.option("-h", "--no-dereference", "is_itself", is_flag=True, help="Symbolic links, not what they name.")
+@click.option("-R", "--recursive", is_flag=True, help="Change directories recursively.")
+@click.option(
+    "-h", "--no-dereference", "is_itself", is_flag=True, help="Change symbolic links instead of their targets."
+)
 @pass_cli
-def chown_verb(cli: Cli, owner: str, paths: tuple[str, ...], recursive: bool, is_itself: bool) -> None:
-    """Set the owner of PATHS, and with `:GROUP` their group; `OWNER:` takes the owner's own group.
+def chown_command(cli: Cli, owner: str, paths: tuple[str, ...], recursive: bool, is_itself: bool) -> None:
+    """Set the owner, and optionally the group, of PATHS.
 
-    Names are those of this machine; the cluster keeps numbers.
+    `OWNER:` selects the owner's login group. Names are resolved on this machine; the cluster stores numeric IDs.
     """
     user, colon, group = owner.partition(":")
     uid, own_gid = user_number(user) if user else (None, None)
@@ -113,14 +115,16 @@ def chown_verb(cli: Cli, owner: str, paths: tuple[str, ...], recursive: bool, is
     _change(cli, paths, lambda _: NewAttributes(uid=uid, gid=gid), recursive=recursive, is_itself=is_itself)
 
 
-@verb("chgrp")
+@command("chgrp")
 @click.argument("group")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
-@click.option("-R", "--recursive", is_flag=True, help="All that is below, too.")
-@click.option("-h", "--no-dereference", "is_itself", is_flag=True, help="Symbolic links, not what they name.")
+@click.option("-R", "--recursive", is_flag=True, help="Change directories recursively.")
+@click.option(
+    "-h", "--no-dereference", "is_itself", is_flag=True, help="Change symbolic links instead of their targets."
+)
 @pass_cli
-def chgrp_verb(cli: Cli, group: str, paths: tuple[str, ...], recursive: bool, is_itself: bool) -> None:
-    """Set the group of PATHS, by its name on this machine or its number."""
+def chgrp_command(cli: Cli, group: str, paths: tuple[str, ...], recursive: bool, is_itself: bool) -> None:
+    """Set the group of PATHS. GROUP is a group name on this machine or a numeric ID."""
     gid = group_number(group)
     _change(cli, paths, lambda _: NewAttributes(gid=gid), recursive=recursive, is_itself=is_itself)
 
@@ -134,7 +138,7 @@ def current_umask() -> int:
 
 
 def _change(cli: Cli, paths: tuple[str, ...], change: Change, *, recursive: bool, is_itself: bool = False) -> None:
-    """Give each path, and with `recursive` all below it, what `change` makes of its status."""
+    """Set the attributes returned by `change(status)` on each path and, if `recursive`, on its descendants."""
     failures = cli.failures()
     client = cli.client
 
@@ -157,7 +161,7 @@ def _change(cli: Cli, paths: tuple[str, ...], change: Change, *, recursive: bool
             return shown, error
         return shown, None
 
-    for shown, error in in_order(apply, found(), Cancellation(), workers=AT_ONCE, window=2 * AT_ONCE):
+    for shown, error in in_order(apply, found(), Cancellation(), workers=CONCURRENCY, window=2 * CONCURRENCY):
         if error is not None:
             failures.add(error, shown)
     failures.finish()

@@ -1,4 +1,4 @@
-"""The verb `quota`, and the columns that `count -q` adds."""
+"""The command `quota`, and the columns that `count -q` adds."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.group import Subverbs, Verb, human_option, json_option, pass_cli
+from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count, Size
 from dfs.net.parts import QuotaStatus
@@ -16,35 +16,41 @@ from dfs.net.parts import QuotaStatus
 HEADER: Final = ("NAMES", "USED", "BYTES", "USED")
 
 
-@click.group("quota", cls=Subverbs, default="ls")
-def quota_verb() -> None:
-    """Limit how many files and directories, and how many bytes, may be below a directory.
+@click.group("quota", cls=SubcommandGroup, default="ls")
+def quota_command() -> None:
+    """Limit the number of entries and bytes under a directory.
 
-    Bytes are counted with all replicas. What is in the trash or in snapshots does not count.
+    Byte usage includes all replicas. The trash and snapshots do not count.
     """
 
 
-@quota_verb.command("set", cls=Verb)
+@quota_command.command("set", cls=Command)
 @click.argument("directory", type=REMOTE)
-@click.option("--names", type=Count(1), metavar="N", help="Files and directories below DIRECTORY.")
-@click.option("--bytes", "stored_size", type=Size(), metavar="SIZE", help="Bytes with all replicas: 100G, 2T.")
+@click.option("--names", type=Count(1), metavar="N", help="Maximum number of files and directories under DIRECTORY.")
+@click.option(
+    "--bytes",
+    "stored_size",
+    type=Size(),
+    metavar="SIZE",
+    help="Maximum size including all replicas, such as 100G or 2T.",
+)
 @json_option
 @pass_cli
 def quota_set(cli: Cli, directory: str, names: int | None, stored_size: int | None, as_json: bool) -> None:
-    """Set one limit of DIRECTORY or both. A limit below what is used already only stops growth."""
+    """Set one or both limits of DIRECTORY. A limit below the current usage only prevents growth."""
     if names is None and stored_size is None:
-        raise click.UsageError("give --names, --bytes or both")
+        raise click.UsageError("specify --names, --bytes or both")
     _print_one(cli.client.quotas.set(cli.resolve(directory), names=names, stored_size=stored_size), as_json)
 
 
-@quota_verb.command("clear", cls=Verb)
+@quota_command.command("clear", cls=Command)
 @click.argument("directory", type=REMOTE)
-@click.option("--names", is_flag=True, help="Only the limit of names.")
-@click.option("--bytes", "stored_size", is_flag=True, help="Only the limit of bytes.")
+@click.option("--names", is_flag=True, help="Clear only the limit on files and directories.")
+@click.option("--bytes", "stored_size", is_flag=True, help="Clear only the byte limit.")
 @json_option
 @pass_cli
 def quota_clear(cli: Cli, directory: str, names: bool, stored_size: bool, as_json: bool) -> None:
-    """Lift the limits of DIRECTORY."""
+    """Remove the limits of DIRECTORY."""
     both = names == stored_size
     quota = cli.client.quotas.clear(cli.resolve(directory), names=names or both, stored_size=stored_size or both)
     _print_one(quota, as_json)
@@ -62,14 +68,16 @@ def _print_one(quota: QuotaStatus, as_json: bool) -> None:
     output.line(f"{output.display(quota.path)}: {names}; {stored}")
 
 
-@quota_verb.command("ls", cls=Verb)
+@quota_command.command("ls", cls=Command)
 @click.argument("directory", required=False, type=REMOTE)
-@click.option("-e", "--effective", is_flag=True, help="Those that DIRECTORY is subject to: its own and those above.")
+@click.option(
+    "-e", "--effective", is_flag=True, help="List the quotas that apply to DIRECTORY, including those of its ancestors."
+)
 @human_option
 @json_option
 @pass_cli
 def quota_ls(cli: Cli, directory: str | None, effective: bool, human: bool, as_json: bool) -> None:
-    """List the quotas of DIRECTORY and of directories in it, with what is used; all there are when none is named."""
+    """List the quotas and usage of DIRECTORY (default: /) and its subdirectories."""
     path = cli.resolve(directory) if directory is not None else "/"
     found = cli.client.quotas.effective(path) if effective else cli.client.quotas.list(path)
     if as_json:
@@ -81,7 +89,7 @@ def quota_ls(cli: Cli, directory: str | None, effective: bool, human: bool, as_j
 
 
 def columns(quota: QuotaStatus | None, *, human: bool) -> tuple[str, str, str, str]:
-    """Return limit and use of names, and of bytes; "-" where there is none."""
+    """Return the name limit, names used, byte limit and bytes used, with "-" for unset values."""
     if quota is None:
         return "-", "-", "-", "-"
     return (

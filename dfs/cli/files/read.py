@@ -1,4 +1,4 @@
-"""The verbs `cat`, `head` and `tail`: they read what they print, and little more."""
+"""The `cat`, `head` and `tail` commands, which read little more than they print."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ import click
 
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
-from dfs.cli.group import pass_cli, stale_option, verb
+from dfs.cli.group import command, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, operands
 from dfs.cli.quantities import Seconds, Size, parse_size
 from dfs.errors import Conflict, IsADirectory
 from dfs.net.parts import Kind
 
-FIRST_READ_SIZE: Final = 256 * 1024  # `head` of an ordinary text file needs no more
-BACKWARD_READ_SIZE: Final = 64 * 1024  # first step of `tail` back from the end; the steps double
+FIRST_READ_SIZE: Final = 256 * 1024  # enough for `head` of a typical text file
+BACKWARD_READ_SIZE: Final = 64 * 1024  # size of the first backward read of `tail`; doubles with each read
 BACKWARD_READ_SIZE_MAX: Final = 4 * 1024 * 1024
 DEFAULT_LINES: Final = 10
 LINES_MAX: Final = 1 << 40
-OF_INTERVAL: Final = "Seconds between two looks of -f."
+INTERVAL_HELP: Final = "Polling interval for -f, in seconds."
 
 
-@verb("cat")
+@command("cat")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
 @stale_option
 @pass_cli
-def cat_verb(cli: Cli, paths: tuple[str, ...]) -> None:
-    """Print the files PATHS, one after the other."""
+def cat_command(cli: Cli, paths: tuple[str, ...]) -> None:
+    """Concatenate the files PATHS to stdout."""
     failures = cli.failures()
     for operand in operands(cli, paths, failures):
         with failures.catch():
@@ -40,7 +40,7 @@ def cat_verb(cli: Cli, paths: tuple[str, ...]) -> None:
 
 
 def _print(pieces: Iterator[memoryview] | Iterator[bytes]) -> int:
-    """Print bytes as they come; return how many there were."""
+    """Stream bytes to stdout and return their count."""
     size = 0
     for piece in pieces:
         sys.stdout.buffer.write(piece)
@@ -60,7 +60,7 @@ def _with_headers(cli: Cli, paths: tuple[str, ...], failures: Failures, quiet: b
 
 def _only_one(lines: object, size: object) -> None:
     if lines is not None and size is not None:
-        raise click.UsageError("-n counts lines and -c bytes; give one of them")
+        raise click.UsageError("-n and -c are mutually exclusive")
 
 
 class _FromStart(click.IntRange):
@@ -68,20 +68,20 @@ class _FromStart(click.IntRange):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if str(value).startswith("-"):
-            self.fail("head takes a count of lines; all but the last ones cannot be asked for", param, ctx)
+            self.fail("negative line counts are not supported", param, ctx)
         return super().convert(value, param, ctx)
 
 
-@verb("head", count_option="-n")
+@command("head", count_option="-n")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
 @click.option(
     "-n", "--lines", type=_FromStart(0, LINES_MAX), metavar="N", help="Print N lines (default 10); -5 is -n 5."
 )
-@click.option("-c", "--bytes", "size", type=Size(), help="Print the first bytes; K, M, G are powers of 1024.")
-@click.option("-q", "--quiet", is_flag=True, help="No headers between several files.")
+@click.option("-c", "--bytes", "size", type=Size(), help="Print the first SIZE bytes; K, M and G are powers of 1024.")
+@click.option("-q", "--quiet", is_flag=True, help="Do not print file name headers.")
 @pass_cli
-def head_verb(cli: Cli, paths: tuple[str, ...], lines: int | None, size: int | None, quiet: bool) -> None:
-    """Print the beginning of the files PATHS; only what is needed is read."""
+def head_command(cli: Cli, paths: tuple[str, ...], lines: int | None, size: int | None, quiet: bool) -> None:
+    """Print the beginning of the files PATHS, without downloading the rest."""
     _only_one(lines, size)
     failures = cli.failures()
     for operand in _with_headers(cli, paths, failures, quiet):
@@ -99,7 +99,7 @@ def _first_lines(cli: Cli, path: str, count: int) -> Iterator[bytes]:
     if not missing or len(start) < FIRST_READ_SIZE:
         yield start[:end]
         return
-    with closing(_closable(cli.client.read(path))) as pieces:  # one version of the file, from its start
+    with closing(_closable(cli.client.read(path))) as pieces:  # start over, to read a single version of the file
         for piece in pieces:
             end, count = _after_lines(piece, count)
             yield piece[:end]
@@ -108,7 +108,7 @@ def _first_lines(cli: Cli, path: str, count: int) -> Iterator[bytes]:
 
 
 def _closable(pieces: Iterator[memoryview] | Iterator[bytes]) -> Generator[bytes, None, None]:
-    """Return a generator that can be closed, so that reading ahead stops where printing does."""
+    """Wrap `pieces` in a closable generator, so that read-ahead stops when printing does."""
     for piece in pieces:
         yield bytes(piece)
 
@@ -125,7 +125,7 @@ def _after_lines(data: bytes, count: int) -> tuple[int, int]:
 
 
 class _From(click.ParamType):  # type: ignore[type-arg]
-    """`N` from the end, `+N` from the start (counted from 1); a tuple (is from start, N)."""
+    """`N` (from the end) or `+N` (from the start, 1-based), parsed to (is_from_start, N)."""
 
     name = "count"
 
@@ -133,7 +133,7 @@ class _From(click.ParamType):  # type: ignore[type-arg]
         self._is_size = is_size
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[bool, int]:
-        value = value.removeprefix("-")  # `-n -5` is what `-n 5` means
+        value = value.removeprefix("-")  # `-n -5` is the same as `-n 5`
         is_from_start, number = value.startswith("+"), value.removeprefix("+")
         if self._is_size:
             try:
@@ -141,21 +141,23 @@ class _From(click.ParamType):  # type: ignore[type-arg]
             except ValueError as error:
                 self.fail(str(error), param, ctx)
         if not re.fullmatch(r"\d{1,12}", number):
-            self.fail(f"{value!r} is not a number of lines; write 5 for the last five, +5 for all from the fifth on")
+            self.fail(f"invalid line count {value!r}; use 5 for the last five lines, or +5 to start at line five")
         return is_from_start, int(number)
 
 
-@verb("tail", count_option="-n")
+@command("tail", count_option="-n")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
-@click.option("-n", "--lines", type=_From(is_size=False), help="The last N lines (default 10); +N: from line N on.")
-@click.option("-c", "--bytes", "size", type=_From(is_size=True), help="The last N bytes; +N: from byte N on.")
-@click.option("-f", "-F", "--follow", is_flag=True, help="Go on printing what is appended, until Ctrl-C.")
 @click.option(
-    "-s", "--sleep-interval", "pause_s", type=Seconds(0.05, 3600), metavar="SECONDS", default=0.2, help=OF_INTERVAL
+    "-n", "--lines", type=_From(is_size=False), help="Print the last N lines (default 10); +N starts at line N."
 )
-@click.option("-q", "--quiet", is_flag=True, help="No headers between several files.")
+@click.option("-c", "--bytes", "size", type=_From(is_size=True), help="Print the last N bytes; +N starts at byte N.")
+@click.option("-f", "-F", "--follow", is_flag=True, help="Keep printing appended data until interrupted.")
+@click.option(
+    "-s", "--sleep-interval", "pause_s", type=Seconds(0.05, 3600), metavar="SECONDS", default=0.2, help=INTERVAL_HELP
+)
+@click.option("-q", "--quiet", is_flag=True, help="Do not print file name headers.")
 @pass_cli
-def tail_verb(
+def tail_command(
     cli: Cli,
     paths: tuple[str, ...],
     lines: tuple[bool, int] | None,
@@ -164,17 +166,17 @@ def tail_verb(
     pause_s: float,
     quiet: bool,
 ) -> None:
-    """Print the end of the files PATHS; only what is needed is read."""
+    """Print the end of the files PATHS, without downloading the rest."""
     _only_one(lines, size)
     if follow and len(paths) > 1:
-        raise click.UsageError("-f follows one file")
+        raise click.UsageError("-f accepts only one file")
     is_from_start, count = size or lines or (False, DEFAULT_LINES)
     failures = cli.failures()
     for operand in _with_headers(cli, paths, failures, quiet):
         with failures.catch():
             status = cli.client.stat(operand.path)
             if status.kind is Kind.DIRECTORY:
-                raise IsADirectory(f"{operand.typed!r} is a directory; only files have content")
+                raise IsADirectory(f"{operand.typed!r} is a directory, not a file")
             if size is not None:
                 start = max(0, count - 1 if is_from_start else status.size - count)
             elif is_from_start:
@@ -218,7 +220,7 @@ def _offset_of_last_lines(cli: Cli, path: str, end: int, count: int) -> int:
 
 
 def _follow(cli: Cli, operand: Operand, position: int, pause_s: float) -> None:
-    """Print what is added as it commits, for ever; a file that became shorter is printed from its start."""
+    """Print appended data as it commits, indefinitely; restart at offset 0 if the file shrinks."""
     while True:
         try:
             with closing(_closable(cli.client.follow(operand.path, offset=position, pause_s=pause_s))) as pieces:

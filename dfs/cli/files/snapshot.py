@@ -1,4 +1,4 @@
-"""The verb `snapshot`. What is in a snapshot is read with all other verbs, below DIRECTORY/.snapshot/NAME."""
+"""The `snapshot` command. Other commands read a snapshot's contents under DIRECTORY/.snapshot/NAME."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.group import Subverbs, Verb, human_option, json_option, pass_cli
+from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.client.snapshots import Change, ChangeKind
 from dfs.net.parts import Kind, SnapshotStatus
@@ -18,12 +18,12 @@ from dfs.net.parts import Kind, SnapshotStatus
 _SIGNS: Final = {ChangeKind.CREATED: "+", ChangeKind.DELETED: "-", ChangeKind.MODIFIED: "M", ChangeKind.RENAMED: "R"}
 
 
-@click.group("snapshot", cls=Subverbs, default="ls")
-def snapshot_verb() -> None:
-    """Keep a directory as it is now, look at it later, go back to it.
+@click.group("snapshot", cls=SubcommandGroup, default="ls")
+def snapshot_command() -> None:
+    """Create, list, compare and restore directory snapshots.
 
-    A snapshot is made in an instant and takes no space until the directory changes. It is read-only, and its content is
-    below DIRECTORY/.snapshot/NAME.
+    A snapshot is created instantly and uses no space until the directory changes. Its contents are available read-only
+    under DIRECTORY/.snapshot/NAME.
     """
 
 
@@ -35,13 +35,13 @@ def _snapshot_json(snapshot: SnapshotStatus) -> dict[str, Any]:
     return {**asdict(snapshot), "created": output.utc_time(snapshot.created_ms)}
 
 
-@snapshot_verb.command("create", cls=Verb)
+@snapshot_command.command("create", cls=Command)
 @click.argument("directory", type=REMOTE)
 @click.argument("name", required=False)
 @json_option
 @pass_cli
 def snapshot_create(cli: Cli, directory: str, name: str | None, as_json: bool) -> None:
-    """Keep DIRECTORY and all below it as it is now, under NAME (made from the time when none is given)."""
+    """Create a snapshot of DIRECTORY named NAME (default: a timestamp)."""
     made = cli.client.snapshots.create(cli.resolve(directory), name or _name_for_now("s"))
     if as_json:
         output.print_json(_snapshot_json(made))
@@ -51,13 +51,13 @@ def snapshot_create(cli: Cli, directory: str, name: str | None, as_json: bool) -
     output.line(f"created {path} ({files}, {output.size_text(made.size)}, shared with the directory)")
 
 
-@snapshot_verb.command("ls", cls=Verb)
+@snapshot_command.command("ls", cls=Command)
 @click.argument("directory", required=False, type=REMOTE)
 @human_option
 @json_option
 @pass_cli
 def snapshot_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> None:
-    """List the snapshots of DIRECTORY and of directories in it; all there are when none is named."""
+    """List the snapshots of DIRECTORY (default: /) and its subdirectories."""
     found = cli.client.snapshots.list(cli.resolve(directory) if directory is not None else "/")
     if as_json:
         output.print_json_array(map(_snapshot_json, found))
@@ -76,16 +76,16 @@ def snapshot_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> 
     output.lines(table if rows else ["there are no snapshots"])
 
 
-@snapshot_verb.command("diff", cls=Verb)
+@snapshot_command.command("diff", cls=Command)
 @click.argument("directory", type=REMOTE)
 @click.argument("old")
 @click.argument("new", required=False)
 @json_option
 @pass_cli
 def snapshot_diff(cli: Cli, directory: str, old: str, new: str | None, as_json: bool) -> None:
-    """Show what changed in DIRECTORY from the snapshot OLD to the snapshot NEW, or to now.
+    """Show the changes in DIRECTORY from snapshot OLD to snapshot NEW (default: the current state).
 
-    + created, - deleted (a directory stands for all in it), M modified, R renamed.
+    + created, - deleted, M modified, R renamed. A created or deleted directory is listed without its contents.
     """
     changes = cli.client.snapshots.changes(cli.resolve(directory), old, new or "")
     if as_json:
@@ -102,30 +102,30 @@ def _change_json(change: Change) -> dict[str, Any]:
     return {"change": change.kind.value, "path": change.path, "type": kind, "source": change.source or None}
 
 
-@snapshot_verb.command("restore", cls=Verb)
+@snapshot_command.command("restore", cls=Command)
 @click.argument("directory", type=REMOTE)
 @click.argument("name")
 @click.argument("inner", required=False, metavar="[PATH]")
-@click.option("--no-safety", is_flag=True, help="Do not keep a snapshot of what is there now: it is lost.")
+@click.option("--no-safety", is_flag=True, help="Do not snapshot the current state first; it is lost.")
 @pass_cli
 def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_safety: bool) -> None:
-    """Make DIRECTORY what it was in the snapshot NAME, atomically; with PATH (relative) only that file or directory.
+    """Restore DIRECTORY, or only the relative PATH in it, from snapshot NAME, atomically.
 
-    Before that, DIRECTORY as it is now is kept in a snapshot of its own, so that there is a way back.
+    The current state of DIRECTORY is first saved in a new snapshot, so the restore can be undone.
     """
     path = cli.resolve(directory)
     safety_name = "" if no_safety else _name_for_now("before-restore-")
     status = cli.client.snapshots.restore(path, name, inner or "", safety_name=safety_name)
-    kept = f"; what was there is in snapshot {output.display(safety_name)}" if safety_name else ""
+    kept = f"; the previous state is in snapshot {output.display(safety_name)}" if safety_name else ""
     output.line(f"restored {output.display(status.path)} from snapshot {output.display(name)}{kept}")
 
 
-@snapshot_verb.command("rm", cls=Verb)
+@snapshot_command.command("rm", cls=Command)
 @click.argument("directory", type=REMOTE)
 @click.argument("names", nargs=-1, required=True)
 @pass_cli
 def snapshot_rm(cli: Cli, directory: str, names: tuple[str, ...]) -> None:
-    """Remove the snapshots NAMES of DIRECTORY; what only they held is released, and there is no way back."""
+    """Permanently delete the snapshots NAMES of DIRECTORY and release data that only they reference."""
     failures = cli.failures()
     path = cli.resolve(directory)
     for name in names:

@@ -1,4 +1,4 @@
-"""The verbs `stat`, `test` and `checksum`: what the masters know about paths."""
+"""The `stat`, `test` and `checksum` commands."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import click
 from dfs import paths as path_rules
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
-from dfs.cli.group import json_option, pass_cli, stale_option, verb
+from dfs.cli.group import command, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.owners import group_name, user_name
 from dfs.client import FileChecksum
@@ -21,7 +21,7 @@ from dfs.errors import DfsError, IsADirectory, NotADirectory, NotFound
 from dfs.net.parts import FileStatus, Kind
 
 _FORMAT: Final = re.compile(r"%(.)|\\(.)", re.DOTALL)
-OF_FORMAT: Final = (
+FORMAT_HELP: Final = (
     "%n name, %p full path, %F type, %s size, %S stored size, %r replication, %i inode, %v version,"
     " %a %A mode, %u %U user, %g %G group, %y time (UTC), %Y in milliseconds, \\n \\t \\0."
 )
@@ -50,17 +50,17 @@ _FIELDS: Final[dict[str, Callable[[Operand, FileStatus], str]]] = {
 }
 
 
-@verb("stat")
+@command("stat")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
-@click.option("-c", "--format", "form", metavar="FORMAT", help=OF_FORMAT)
+@click.option("-c", "--format", "form", metavar="FORMAT", help=FORMAT_HELP)
 @json_option
 @stale_option
 @pass_cli
-def stat_verb(cli: Cli, paths: tuple[str, ...], form: str | None, as_json: bool) -> None:
-    """Show all that the masters know about PATHS."""
+def stat_command(cli: Cli, paths: tuple[str, ...], form: str | None, as_json: bool) -> None:
+    """Show the metadata of PATHS."""
     for match in _FORMAT.finditer(form or ""):
         if match[1] is not None and match[1] not in _FIELDS:
-            raise click.BadParameter(f"%{match[1]} in the format is unknown; known are {' '.join(_FIELDS)}")
+            raise click.BadParameter(f"unknown format specifier %{match[1]}; valid specifiers: {' '.join(_FIELDS)}")
     failures = cli.failures()
     found = statuses(cli, paths, failures)
     if form is not None:
@@ -105,9 +105,9 @@ def _facts(operand: Operand, status: FileStatus) -> Iterator[tuple[str, str]]:
 
 
 def _quota_facts(cli: Cli, operand: Operand, status: FileStatus) -> Iterator[tuple[str, str]]:
-    """Yield the limits that a directory is subject to."""
+    """Yield the quotas that apply to a directory."""
     if status.kind is not Kind.DIRECTORY or path_rules.split_snapshot(operand.path) or cli.stale_s:
-        return  # only the leader tells of quotas
+        return  # only the leader serves quotas
     for quota in cli.client.quotas.effective(operand.path):
         whose = "quota" if quota.path == operand.path else f"quota of {output.display(quota.path)}"
         if quota.names:
@@ -117,16 +117,16 @@ def _quota_facts(cli: Cli, operand: Operand, status: FileStatus) -> Iterator[tup
             yield whose, f"{used} of {limit} with replicas"
 
 
-@verb("test")
+@command("test")
 @click.argument("path", type=REMOTE)
-@click.option("-e", "question", flag_value="e", help="It exists (the default).")
-@click.option("-d", "question", flag_value="d", help="It is a directory.")
-@click.option("-f", "question", flag_value="f", help="It is a file.")
-@click.option("-s", "question", flag_value="s", help="It is a file that is not empty, or a directory with entries.")
-@click.option("-z", "question", flag_value="z", help="It is an empty file.")
+@click.option("-e", "question", flag_value="e", help="PATH exists (the default).")
+@click.option("-d", "question", flag_value="d", help="PATH is a directory.")
+@click.option("-f", "question", flag_value="f", help="PATH is a file.")
+@click.option("-s", "question", flag_value="s", help="PATH is a non-empty file or directory.")
+@click.option("-z", "question", flag_value="z", help="PATH is an empty file.")
 @pass_cli
-def test_verb(cli: Cli, path: str, question: str | None) -> None:
-    """Answer by the exit code: 0 yes, 1 no, more than 1: the question could not be answered."""
+def test_command(cli: Cli, path: str, question: str | None) -> None:
+    """Test a condition on PATH. Exit codes: 0 true, 1 false, greater than 1 error."""
     try:
         status = cli.client.stat(cli.resolve(path))
     except (NotFound, NotADirectory):
@@ -145,13 +145,15 @@ def test_verb(cli: Cli, path: str, question: str | None) -> None:
     raise click.exceptions.Exit(exit_codes.EXIT_OK if holds else exit_codes.EXIT_FAILED)
 
 
-@verb("checksum")
+@command("checksum")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
-@click.option("--sha256", "with_sha256", is_flag=True, help="SHA-256 (reads every byte), as sha256sum prints it.")
+@click.option(
+    "--sha256", "with_sha256", is_flag=True, help="Print SHA-256 in the format of sha256sum (reads the whole file)."
+)
 @json_option
 @pass_cli
-def checksum_verb(cli: Cli, paths: tuple[str, ...], with_sha256: bool, as_json: bool) -> None:
-    """Print the CRC32C of the content of PATHS; it is composed from the chunks' checksums without reading them.
+def checksum_command(cli: Cli, paths: tuple[str, ...], with_sha256: bool, as_json: bool) -> None:
+    """Print the CRC32C of PATHS, computed from the chunk checksums without reading the data.
 
     CRC32C detects accidental corruption. Different files can have the same CRC32C: use --sha256 to compare files.
     """
@@ -160,7 +162,7 @@ def checksum_verb(cli: Cli, paths: tuple[str, ...], with_sha256: bool, as_json: 
     for operand, status in statuses(cli, paths, failures):
         with failures.catch():
             if status.kind is Kind.DIRECTORY:
-                raise IsADirectory(f"{operand.typed!r} is a directory; checksums are of files")
+                raise IsADirectory(f"{operand.typed!r} is a directory, not a file")
             checksum = _sha256(cli, operand.path) if with_sha256 else cli.client.checksum(operand.path)
             sums.append({"path": operand.path, **output.fields(checksum, "algorithm value size")})
             if not as_json:

@@ -1,4 +1,4 @@
-"""The verbs `undelete`, `trash` and `expunge`."""
+"""The commands `undelete`, `trash` and `expunge`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import click
 from dfs import paths
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.group import Subverbs, Verb, human_option, json_option, pass_cli, verb
+from dfs.cli.group import Command, SubcommandGroup, command, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count
 from dfs.errors import DfsError, NotFound
@@ -17,17 +17,19 @@ from dfs.formatting import shell_quote
 from dfs.net.parts import TrashEntry
 
 
-@verb("undelete")
+@command("undelete")
 @click.argument("typed_paths", nargs=-1, type=REMOTE, metavar="PATHS...")
-@click.option("--id", "trash_id", type=Count(1), metavar="N", help="This entry of `dfs trash ls`, not the newest one.")
+@click.option(
+    "--id", "trash_id", type=Count(1), metavar="N", help="Restore entry N of `dfs trash ls` instead of the newest."
+)
 @json_option
 @pass_cli
-def undelete_verb(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, as_json: bool) -> None:
-    """Bring back what was last deleted from PATHS, to the same place."""
+def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, as_json: bool) -> None:
+    """Restore the most recently deleted version of PATHS from the trash."""
     if not typed_paths:
-        raise click.UsageError("name what was deleted by its path, as `dfs trash` lists it")
+        raise click.UsageError("specify the path to restore, as listed by `dfs trash`")
     if trash_id is not None and len(typed_paths) > 1:
-        raise click.UsageError("--id names one entry; give one path with it")
+        raise click.UsageError("--id requires exactly one path")
     failures = cli.failures()
     restored: list[dict[str, Any]] = []
     for typed in typed_paths:
@@ -38,9 +40,9 @@ def undelete_verb(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, 
             except NotFound as error:
                 above = [entry.path for entry in cli.client.list_trash() if entry.path != path]
                 above = [directory for directory in above if paths.is_below(path, directory)]
-                hint = "`dfs trash` lists what is there"
+                hint = "`dfs trash` lists its contents"
                 if above:
-                    hint = f"`dfs undelete {shell_quote(above[-1])}` brings back the directory that it was in"
+                    hint = f"`dfs undelete {shell_quote(above[-1])}` restores the directory that contained it"
                 raise NotFound(f"{error}; {hint}") from error
             restored.append(output.file_json(status, status.path))
             if not as_json:
@@ -50,18 +52,21 @@ def undelete_verb(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, 
     failures.finish()
 
 
-@click.group("trash", cls=Subverbs, default="ls")
-def trash_verb() -> None:
-    """List or empty the trash. Entries expire by themselves (trash_keep in cluster.ini)."""
+@click.group("trash", cls=SubcommandGroup, default="ls")
+def trash_command() -> None:
+    """List or empty the trash. Entries expire after `trash_keep` (see cluster.ini)."""
 
 
-@trash_verb.command("ls", cls=Verb)
+@trash_command.command("ls", cls=Command)
 @click.argument("path", required=False, type=REMOTE)
 @human_option
 @json_option
 @pass_cli
 def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
-    """List what is in the trash, oldest first; with PATH only what was deleted from there or below, or with it."""
+    """List the trash, oldest first.
+
+    With PATH, list only entries for PATH, its descendants and its ancestors.
+    """
     root = cli.resolve(path) if path is not None else "/"
     entries = (
         entry
@@ -97,21 +102,21 @@ def _entry_json(entry: TrashEntry) -> dict[str, Any]:
     }
 
 
-@trash_verb.command("empty", cls=Verb)
+@trash_command.command("empty", cls=Command)
 @click.argument("trash_ids", nargs=-1, type=Count(1))
 @json_option
 @pass_cli
 def trash_empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
-    """Release the entries TRASH_IDS of `dfs trash ls`, or all; there is no way back."""
+    """Permanently delete the entries TRASH_IDS of `dfs trash ls` (default: all)."""
     _empty(cli, trash_ids, as_json)
 
 
-@verb("expunge")
+@command("expunge")
 @click.argument("trash_ids", nargs=-1, type=Count(1))
 @json_option
 @pass_cli
-def expunge_verb(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
-    """Release everything in the trash (or the entries TRASH_IDS); there is no way back."""
+def expunge_command(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
+    """Permanently delete everything in the trash, or only the entries TRASH_IDS."""
     _empty(cli, trash_ids, as_json)
 
 
@@ -131,9 +136,9 @@ def _empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
 
 
 def grace_text(cli: Cli) -> str:
-    """Return `, off the disks in about 10m00s`, since readers may still be at work; "" when the leader says nothing."""
+    """Return a message suffix with the garbage collection delay, or an empty string if the query fails."""
     try:
         grace_s = cli.client.inspection.report().rules.garbage_grace_s
     except DfsError:
-        return ""  # the deletion itself has succeeded: no reason to fail
-    return f", off the disks in about {output.duration_text(grace_s)}" if grace_s else ", off the disks at once"
+        return ""  # the deletion itself succeeded, so do not fail the command
+    return f", space is freed in about {output.duration_text(grace_s)}" if grace_s else ", space is freed immediately"

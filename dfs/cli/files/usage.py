@@ -1,4 +1,4 @@
-"""The verbs `du`, `df` and `count`. The masters keep all sums; nothing is walked to count it."""
+"""The `du`, `df` and `count` commands. The masters maintain the totals, so no tree walk is needed."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from dfs import paths as path_rules
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.files.quota import HEADER, columns, quota_json
-from dfs.cli.group import human_option, json_option, pass_cli, stale_option, verb
+from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
 from dfs.client.servers import room
 from dfs.net.parts import FileStatus, Kind, QuotaStatus
 
-DEPTH_MAX: Final = 100  # levels that `du` goes down: far more than people make
+DEPTH_MAX: Final = 100  # upper bound of `du --max-depth`
 
 
-@verb("du")
+@command("du")
 @click.argument("paths", nargs=-1, type=REMOTE)
-@click.option("-s", "--summarize", is_flag=True, help="One line for each path, not for each of its entries.")
-@click.option("-d", "--max-depth", type=click.IntRange(0, DEPTH_MAX), metavar="N", help="Go down N levels (1).")
-@click.option("-c", "--total", "with_total", is_flag=True, help="End with a line for all PATHS (not in JSON).")
+@click.option("-s", "--summarize", is_flag=True, help="Print one total per path instead of one per entry.")
+@click.option("-d", "--max-depth", type=click.IntRange(0, DEPTH_MAX), metavar="N", help="Descend N levels (default 1).")
+@click.option("-c", "--total", "with_total", is_flag=True, help="Print a grand total (not with --json).")
 @human_option
 @json_option
 @stale_option
 @pass_cli
-def du_verb(
+def du_command(
     cli: Cli,
     paths: tuple[str, ...],
     summarize: bool,
@@ -38,9 +38,12 @@ def du_verb(
     human: bool,
     as_json: bool,
 ) -> None:
-    """Show size and stored size (all replicas) of PATHS, or of the entries of the directories among them."""
+    """Show the size and the stored size (including replicas) of PATHS.
+
+    For a directory, each of its entries is shown unless -s is given.
+    """
     if summarize and max_depth:
-        raise click.UsageError("-s is -d 0; give one of them")
+        raise click.UsageError("-s and -d are mutually exclusive")
     failures = cli.failures()
     depth = 0 if summarize else 1 if max_depth is None else max_depth
     size = stored_size = 0
@@ -73,15 +76,15 @@ def du_verb(
     failures.finish()
 
 
-@verb("df")
+@command("df")
 @human_option
 @click.argument("path", required=False, type=REMOTE, metavar="")
 @json_option
 @pass_cli
-def df_verb(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
-    """Show the space of the cluster: its disks, and what fills them."""
+def df_command(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
+    """Show the cluster's capacity and a breakdown of its disk usage."""
     if path is not None:
-        cli.client.stat(cli.resolve(path))  # one cluster is one file system, but a wrong name should not pass
+        cli.client.stat(cli.resolve(path))  # the path does not affect the result, but it must exist
     status = cli.client.cluster_status()
     alive = [server for server in status.servers if server.state != "dead"]
     capacity, free = room(alive)
@@ -119,20 +122,26 @@ def df_verb(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
         ("chunks", space.chunk_stored_size, f"{chunks} with all replicas, of files, trash and snapshots"),
         ("inline", space.inline_size, f"{inline} in the masters' state, not on these disks yet"),
         ("garbage", space.garbage_stored_size, f"{garbage} being removed from the disks"),
-        ("unfinished", space.unclaimed_stored_size, f"{kept} of puts that go on; of interrupted ones removed soon"),
+        ("unfinished", space.unclaimed_stored_size, f"{kept} of active uploads, or interrupted ones awaiting cleanup"),
     )
     output.lines(output.table([(label, size(value), text) for label, value, text in what_fills_them], right=(1,)))
 
 
-@verb("count")
+@command("count")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
 @human_option
 @click.option("-v", "--header", is_flag=True, help="Print a header.")
-@click.option("-q", "--quota", "with_quota", is_flag=True, help="Before that: limit and use of names, and of bytes.")
+@click.option(
+    "-q",
+    "--quota",
+    "with_quota",
+    is_flag=True,
+    help="Also print the name and byte quotas and their usage, as the first columns.",
+)
 @json_option
 @pass_cli
-def count_verb(cli: Cli, paths: tuple[str, ...], human: bool, header: bool, with_quota: bool, as_json: bool) -> None:
-    """Count directories (the named one included), files and bytes of PATHS."""
+def count_command(cli: Cli, paths: tuple[str, ...], human: bool, header: bool, with_quota: bool, as_json: bool) -> None:
+    """Count the directories (including the path itself), files and bytes under PATHS."""
     failures = cli.failures()
     items: list[dict[str, Any]] = []
     rows: list[tuple[str, ...]] = [(*(HEADER if with_quota else ()), "DIRECTORIES", "FILES", "SIZE", "PATH")]

@@ -1,4 +1,4 @@
-"""The verbs `getfattr` and `setfattr`: extended attributes, in the text form of the programs of these names."""
+"""The `getfattr` and `setfattr` commands, which use the text format of the Linux tools."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.group import json_option, pass_cli, verb
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, operands
 from dfs.errors import NoAttribute
 from dfs.paths import encode_name
@@ -22,7 +22,7 @@ _ESCAPED: Final = re.compile(rb"\\([0-7]{3}|[\\\"])")
 
 
 def shown_value(value: bytes) -> str:
-    """Return a value as `setfattr -v` reads it: text in quotes, or base64 after `0s`."""
+    """Format a value for `setfattr -v`: quoted text, or base64 with the prefix `0s`."""
     try:
         value.decode()
     except UnicodeDecodeError:
@@ -32,27 +32,29 @@ def shown_value(value: bytes) -> str:
 
 
 def typed_value(text: str) -> bytes:
-    """Return the bytes of a typed value: "text", 0xHEX, 0sBASE64, or text without quotes."""
+    """Parse a value argument: "text", 0xHEX, 0sBASE64 or unquoted text."""
     try:
         if text[:2] in ("0x", "0X"):
             return bytes.fromhex(text[2:])
         if text[:2] in ("0s", "0S"):
             return base64.b64decode(text[2:], validate=True)
     except (ValueError, binascii.Error):
-        raise click.BadParameter(f"{text!r} is no value; quote it if it is text") from None
+        raise click.BadParameter(
+            f"invalid hex or base64 value {text!r}; enclose it in double quotes if it is text"
+        ) from None
     if len(text) >= 2 and text[0] == text[-1] == '"':
         text = text[1:-1]
     return _ESCAPED.sub(lambda m: m[1] if len(m[1]) == 1 else bytes([int(m[1], 8) & 0xFF]), encode_name(text))
 
 
-@verb("getfattr")
+@command("getfattr")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
-@click.option("-n", "--name", metavar="NAME", help="This attribute only, with its value.")
-@click.option("-d", "--dump", is_flag=True, help="With the values.")
-@click.option("--only-values", is_flag=True, help="The values alone, as they are.")
+@click.option("-n", "--name", metavar="NAME", help="Print only the attribute NAME and its value.")
+@click.option("-d", "--dump", is_flag=True, help="Print values as well as names.")
+@click.option("--only-values", is_flag=True, help="Print only the raw values.")
 @json_option
 @pass_cli
-def getfattr_verb(
+def getfattr_command(
     cli: Cli, paths: tuple[str, ...], name: str | None, dump: bool, only_values: bool, as_json: bool
 ) -> None:
     """List the extended attributes of PATHS."""
@@ -82,16 +84,16 @@ def getfattr_verb(
     failures.finish()
 
 
-@verb("setfattr")
+@command("setfattr")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
-@click.option("-n", "--name", metavar="NAME", help="The attribute to set: user.comment.")
+@click.option("-n", "--name", metavar="NAME", help="Attribute to set, such as user.comment.")
 @click.option("-v", "--value", default="", metavar="VALUE", help='Text, "text", 0xHEX or 0sBASE64.')
 @click.option("-x", "--remove", metavar="NAME", help="The attribute to remove.")
 @pass_cli
-def setfattr_verb(cli: Cli, paths: tuple[str, ...], name: str | None, value: str, remove: str | None) -> None:
+def setfattr_command(cli: Cli, paths: tuple[str, ...], name: str | None, value: str, remove: str | None) -> None:
     """Set or remove an extended attribute of PATHS."""
     if (name is None) == (remove is None):
-        raise click.UsageError("give -n NAME -v VALUE to set an attribute, or -x NAME to remove one")
+        raise click.UsageError("specify -n NAME -v VALUE to set an attribute, or -x NAME to remove one")
     data = typed_value(value)
     failures = cli.failures()
     for operand in operands(cli, paths, failures):

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from dfs.cli.exit_codes import report
-from dfs.cli.group import F, Verb
+from dfs.cli.group import Command, F
 from dfs.errors import InvalidArgument
 from dfs.sync.patterns import Rule, Rules, read_patterns
 
@@ -22,14 +22,14 @@ _PARAMETERS = [name[2:].replace("-", "_") for name, _, _ in _OPTIONS]
 
 
 def pattern_options(function: F) -> F:
-    """Add the filter options to a `PatternVerb`, whose function receives them as `rules`."""
+    """Add the filter options to a `PatternCommand`, whose function receives them as `rules`."""
     for name, metavar, text in reversed(_OPTIONS):
         kind = click.Path(allow_dash=True, readable=False) if metavar == "FILE" else None  # for shell completion
         function = click.option(name, multiple=True, type=kind, metavar=metavar, help=text)(function)
     return function
 
 
-class PatternVerb(Verb):
+class PatternCommand(Command):
     """A command with `pattern_options`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""The verb `get`: fetch files and trees. A local target means what a remote one means to `cp`."""
+"""The `get` and `getmerge` commands: download files and trees. Targets are interpreted as in `cp`."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from dfs import paths as path_rules
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError, TargetExists
 from dfs.cli.files.permissions import current_umask
-from dfs.cli.group import json_option, pass_cli, stale_option, verb
+from dfs.cli.group import command, json_option, pass_cli, stale_option
 from dfs.cli.operands import NewNames, TransferPath, operands, same_name, statuses
 from dfs.cli.transfer.cluster_directories import download_rules
-from dfs.cli.transfer.filters import PatternVerb, pattern_options
+from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import Run, run_transfer
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.cli.transfer.walk import local_child, remote_pages
@@ -33,35 +33,35 @@ from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
 from dfs.sync.patterns import Rules
 
-SKIP_EXISTING = "Leave local files alone that exist: go on with an interrupted get."
+SKIP_EXISTING = "Skip files that exist locally, for example to resume an interrupted download."
 
 
-@verb("get", cls=PatternVerb)
+@command("get", cls=PatternCommand)
 @click.argument("paths", nargs=-1, required=True, type=TransferPath(is_put=False), metavar="SOURCE... [TARGET]")
-@click.option("-r", "-R", "--recursive", is_flag=True, help="Directories with all they hold.")
+@click.option("-r", "-R", "--recursive", is_flag=True, help="Download directories recursively.")
 @click.option("-f", "--force", is_flag=True, help="Replace existing local files.")
-@click.option("-p", "--preserve", is_flag=True, help="Keep modes and times; as root owners, too.")
+@click.option("-p", "--preserve", is_flag=True, help="Preserve modes and timestamps and, as root, ownership.")
 @click.option("-n", "--skip-existing", "--no-clobber", "skips_existing", is_flag=True, help=SKIP_EXISTING)
 @pattern_options
-@click.option("-v", "--verbose", is_flag=True, help="Name each file that is fetched.")
+@click.option("-v", "--verbose", is_flag=True, help="Print each file downloaded.")
 @json_option
 @stale_option
 @pass_cli
-def get_verb(
+def get_command(
     cli: Cli, /, paths: tuple[str, ...], recursive: bool, verbose: bool, as_json: bool, **options: Any
 ) -> None:
-    """Fetch SOURCE... to the local TARGET (default: the current folder); the target `-` is stdout.
+    """Download SOURCE... to the local TARGET (default: the current directory; `-` is stdout).
 
-    An existing folder as TARGET takes the sources in under their own names. Every byte is verified; a file appears
-    complete or not at all. With -f a replaced file leaves its mode and owner to the new one. A new file gets the
-    execute bits of its source, subject to the umask. A device, a FIFO or /dev/fd/N is written into, never replaced.
-    The nodes' data directories and mounts of the cluster below TARGET are skipped.
+    If TARGET is an existing directory, the sources are downloaded into it. All data is verified against its checksums,
+    and each file appears atomically. With -f, a replaced file keeps its mode and owner. A new file gets the execute
+    bits of its source, subject to the umask. A device, a FIFO or /dev/fd/N is written into, never replaced. The nodes'
+    data directories and mounts of the cluster under TARGET are skipped.
     """
     typed, target = (paths, ".") if len(paths) == 1 else (paths[:-1], paths[-1])
-    if not target:  # Path("") would be the current folder
-        raise click.UsageError("the local target is empty; is a variable of your script unset?")
+    if not target:  # Path("") would mean the current directory
+        raise click.UsageError("the local target is an empty string; is a shell variable unset?")
     if options["force"] and options["skips_existing"]:
-        raise click.UsageError("-f and --skip-existing contradict each other; give one of them")
+        raise click.UsageError("-f and --skip-existing are mutually exclusive")
     failures = cli.failures()
     if is_stdout(target):
         for operand in operands(cli, typed, failures):
@@ -83,11 +83,11 @@ def get_verb(
     here = Path(target)
     is_directory, is_many = here.is_dir(), len(typed) > 1 or len(sources) > 1
     if not is_directory and (is_many or (target.endswith("/") and sources[0][1].kind is Kind.FILE)):
-        raise LocalError(f"the local target {target!r} is not a directory; make it first, or name another")
+        raise LocalError(f"the local target {target!r} is not a directory; create it first, or choose another target")
     in_parallel, umask = is_many or recursive, current_umask()
     with run_transfer(cli, sum(status.size for _, status in sources), in_parallel=in_parallel) as run:
         run.is_verbose = verbose and not as_json
-        fetching = _Fetching(run, umask, **options)
+        downloader = _Downloader(run, umask, **options)
         names = NewNames()
         for operand, status in sources:
             with run.failures.catch():
@@ -96,23 +96,26 @@ def get_verb(
                 if status.kind is Kind.DIRECTORY:
                     earlier = names.merge(str(local), operand.path)
                     if earlier is not None:
-                        fetching.get_tree(operand.path, local, earlier)
+                        downloader.get_tree(operand.path, local, earlier)
                 elif names.take(str(local), operand.path):
-                    run.do(operand.typed, partial(fetching.get_file, status.size, operand.path, local))
+                    run.do(operand.typed, partial(downloader.get_file, status.size, operand.path, local))
     run.summary("fetched", as_json, in_parallel)
     failures.absorb(run.failures)
     failures.finish()
 
 
-@verb("getmerge")  # hdfs users know it by this name
+@command("getmerge")  # the HDFS name
 @click.argument("paths", nargs=-1, required=True, type=TransferPath(is_put=False), metavar="SOURCE... TARGET")
 @click.option("-nl", "--newline", is_flag=True, help="Add a newline after each file.")
 @stale_option
 @pass_cli
-def getmerge_verb(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
-    """Fetch files, and those directly in directories, as the one local file TARGET; the target `-` is stdout."""
+def getmerge_command(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
+    """Download files and concatenate them into the local file TARGET (`-` is stdout).
+
+    For a directory, the files directly in it are included.
+    """
     if len(paths) < 2:
-        raise click.UsageError("give one or more remote files or directories, and the local file")
+        raise click.UsageError("specify at least one remote file or directory, and a local file")
     failures = cli.failures()
     if not is_stdout(paths[-1]):
         check_target(cli, Path(paths[-1]))
@@ -126,12 +129,12 @@ def getmerge_verb(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
                 cli.client.get(path, stream)
                 stream.write(b"\n" * newline)
         stream.flush()
-        failures.finish()  # nothing is made of a part of them
+        failures.finish()  # raises inside the block, so no partial target is created
 
 
 @dataclass(frozen=True, slots=True)
-class _Fetching:
-    """One run of `get`, and how it was asked to fetch."""
+class _Downloader:
+    """The state and options of one `get` invocation."""
 
     run: Run
     umask: int
@@ -141,7 +144,7 @@ class _Fetching:
     rules: Rules
 
     def get_tree(self, root: str, local: Path, earlier: list[str]) -> None:
-        """Fetch a tree; `earlier`: those that were fetched to there by the same command."""
+        """Download a tree; `earlier` lists the trees that this command already downloaded to `local`."""
         run = self.run
         rules, skipped = download_rules(run.cli, root, local, self.rules)
         for directory in skipped:
@@ -149,7 +152,7 @@ class _Fetching:
             run.skip(f"{directory}: skipped: this directory belongs to the cluster")
 
         def replaced_by(path: str) -> str | None:
-            """Return the file of an earlier tree whose place this one would take."""
+            """Return the file from an earlier tree that this one would overwrite, if any."""
             return next(filter(run.cli.client.exists, (path_rules.join(tree, path) for tree in earlier)), None)
 
         def by_itself(item: UnpackItem) -> None:
@@ -166,10 +169,10 @@ class _Fetching:
                         run.failed(item.path, same_name(first, item.path, str(item.target)))
                     elif item.file.mode and stat.S_IFMT(item.file.mode) not in (stat.S_IFREG, stat.S_IFLNK):
                         run.tally.add(skipped=1)
-                        run.skip(f"{item.path}: a pipe, a socket or a device is not fetched")
+                        run.skip(f"{item.path}: skipped: pipes, sockets and devices are not downloaded")
                     elif item.file.link:
                         run.do(item.path, partial(self._make_link, item.file.link, item.target))
-                    elif is_there or not is_packable(item.file):  # what stands in its place is looked at one by one
+                    elif is_there or not is_packable(item.file):  # an existing target needs per-file checks
                         by_itself(item)
                     else:
                         small.append(item)
@@ -183,7 +186,7 @@ class _Fetching:
                     set_local(item.target, item.file)
                 else:
                     self._add_execute_bits(item.target, item.file.mode)
-            except OSError as error:  # somebody removed it, or that file system keeps no times: one file's trouble
+            except OSError as error:  # the file was removed, or timestamps are unsupported: fail only this file
                 run.failed(item.path, error)
 
         def failed(item: UnpackItem, error: DfsError) -> None:
@@ -193,7 +196,7 @@ class _Fetching:
         run.cli.client.get_many(pages(), UnpackEvents(fetched, failed, by_itself), overwrite=self.force)
 
     def _make_link(self, link: bytes, local: Path) -> None:
-        """Make a symbolic link of a tree here, as it is."""
+        """Recreate a symbolic link locally with the same target."""
         if os.path.lexists(local):
             if not self.force:
                 raise _exists(local)
@@ -204,7 +207,7 @@ class _Fetching:
         self.run.arrived(str(local), 0)
 
     def _get_into_tree(self, size: int, path: str, local: Path) -> None:
-        """Fetch a file of a tree; a link that stands in its place is replaced itself, never followed."""
+        """Download one file of a tree; an existing symbolic link at `local` is replaced, never followed."""
         if not local.is_symlink():
             self.get_file(size, path, local)
         elif self.force:
@@ -218,7 +221,7 @@ class _Fetching:
             self.run.tally.add(skipped=1)
             return
         if local.is_dir():
-            raise LocalError(f"the local target {str(local)!r} is a directory; a file does not replace it")
+            raise LocalError(f"the local target {str(local)!r} is a directory; cannot replace it with a file")
         if is_special(local):
             with open_special(local) as stream:
                 self.run.cli.client.get(path, stream, progress=self.run.advance)
@@ -226,7 +229,7 @@ class _Fetching:
             return
         if local.is_symlink() and self.force:
             check_target(self.run.cli, local)
-            local = Path(os.path.realpath(local))  # the user named the link: its file is replaced, the link stays
+            local = Path(os.path.realpath(local))  # an explicitly named link is kept, and its target is replaced
         if os.path.lexists(local) and not self.force:
             raise _exists(local)
         self._fetch(path, local)

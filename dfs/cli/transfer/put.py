@@ -1,4 +1,4 @@
-"""The verbs `put`, `moveFromLocal` and `append`. A target of `put` means what it means to `cp`."""
+"""The `put`, `moveFromLocal` and `append` commands. The target of `put` is interpreted as in `cp`."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXPECTED, LocalError, TargetExists
 from dfs.cli.files.attributes import warn_of_replication
 from dfs.cli.files.trash import grace_text
-from dfs.cli.group import F, json_option, pass_cli, verb
+from dfs.cli.group import F, command, json_option, pass_cli
 from dfs.cli.operands import NewNames, TransferPath, same_name
 from dfs.cli.output import size_text
 from dfs.cli.transfer.cluster_directories import upload_rules
-from dfs.cli.transfer.filters import PatternVerb, pattern_options
+from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import STREAM, Run, run_transfer
 from dfs.cli.transfer.walk import local_entries, local_size, make_root
 from dfs.client import DfsClient
@@ -38,37 +38,38 @@ from dfs.net.parts import TIME_MS_MAX, Kind, NewAttributes
 from dfs.sync.large_files import time_ms
 from dfs.sync.patterns import EVERYTHING, Rules
 
-LINE_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes of a line that is held in memory; a quarter of the largest chunk
-FULL: Final = frozenset({"disk_full", "not_enough_servers"})  # codes of errors that space may help against
-MADE_SIZE_MAX: Final = 64 * 1024  # bytes that /sys claims for a file: a page, whatever is in it
+LINE_SIZE_MAX: Final = 64 * 1024 * 1024  # longest line buffered in memory; a quarter of the largest chunk size
+FULL: Final = frozenset({"disk_full", "not_enough_servers"})  # error codes that freeing space may resolve
+SYSFS_SIZE_MAX: Final = 64 * 1024  # sysfs reports one page as the size of a file, whatever its content
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PutOptions:
-    """How to store, as typed; `removes_source` takes the local file away afterwards."""
+    """The options of an upload; `removes_source` deletes each local file afterwards."""
 
     force: bool
     parents: bool
     replication: int | None
     preserve: bool
     is_verbose: bool = False
-    is_exact: bool = False  # the target is the new name, never a place
+    is_exact: bool = False  # -T: the target is the final name, not a directory to upload into
     skips_existing: bool = False
     is_growing: bool = False  # the sources may change while they are read
-    rules: Rules = EVERYTHING  # what takes part of a tree
+    rules: Rules = EVERYTHING  # include and exclude filters
     removes_source: bool = False
 
 
 def put_options(function: F) -> F:
-    """Add what `put` and `moveFromLocal` share."""
-    exactly, replicas = "TARGET is the new name, never a place.", click.IntRange(1, REPLICATION_MAX)
+    """Add the options shared by `put` and `moveFromLocal`."""
+    exactly = "Treat TARGET as the final name, not a directory to copy into."
+    replicas = click.IntRange(1, REPLICATION_MAX)
     for option in (
         json_option,
-        click.option("-v", "--verbose", "is_verbose", is_flag=True, help="Name each file that is stored."),
+        click.option("-v", "--verbose", "is_verbose", is_flag=True, help="Print each file uploaded."),
         click.option("-T", "--no-target-directory", "is_exact", is_flag=True, help=exactly),
-        click.option("--preserve", is_flag=True, help="Keep modes and times; as root owners, too."),
-        click.option("--replication", type=replicas, metavar="N", help="Replicas of the new files."),
-        click.option("-p", "--parents", is_flag=True, help="Make missing directories of TARGET."),
+        click.option("--preserve", is_flag=True, help="Preserve modes and timestamps and, as root, ownership."),
+        click.option("--replication", type=replicas, metavar="N", help="Replication factor of the new files."),
+        click.option("-p", "--parents", is_flag=True, help="Create missing directories in TARGET."),
         click.option("-f", "--force", is_flag=True, help="Replace existing files."),
     ):
         function = option(function)
@@ -78,47 +79,47 @@ def put_options(function: F) -> F:
 SOURCES_AND_TARGET: Final = click.argument(
     "paths", nargs=-1, required=True, type=TransferPath(is_put=True), metavar="SOURCE... [TARGET]"
 )
-SKIP_EXISTING: Final = "Leave remote files alone that exist: go on with an interrupted put."
-GROWING: Final = "Store files that others write to, as far as they are there now."
+SKIP_EXISTING: Final = "Skip files that exist in the cluster, for example to resume an interrupted upload."
+GROWING: Final = "Upload files that are still being written, up to their current size."
 
 
-@verb("put", cls=PatternVerb)
+@command("put", cls=PatternCommand)
 @SOURCES_AND_TARGET
-@click.option("-r", "-R", "--recursive", is_flag=True, help="Directories with all they hold.")
+@click.option("-r", "-R", "--recursive", is_flag=True, help="Upload directories recursively.")
 @click.option("-n", "--skip-existing", "--no-clobber", "skips_existing", is_flag=True, help=SKIP_EXISTING)
 @pattern_options
 @click.option("--growing", "is_growing", is_flag=True, help=GROWING)
 @put_options
 @pass_cli
-def put_verb(cli: Cli, /, paths: tuple[str, ...], recursive: bool, as_json: bool, **options: Any) -> None:
-    """Store local SOURCE... as or in the remote TARGET (default: the current directory).
+def put_command(cli: Cli, /, paths: tuple[str, ...], recursive: bool, as_json: bool, **options: Any) -> None:
+    """Upload the local SOURCE... to TARGET (default: the remote current directory).
 
-    An existing directory as TARGET takes the sources in under their own names. The source `-` is stdin. Each file
-    appears complete or not at all; an interrupted put leaves the old one. Of trees, symbolic links are
-    skipped, and the cluster itself: its data on this machine, and folders in which it is mounted.
+    If TARGET is an existing directory, the sources are uploaded into it. The source `-` is stdin. Each file appears
+    atomically; an interrupted upload leaves the previous version intact. Recursive uploads skip symbolic links, the
+    nodes' data directories and mounts of the cluster.
     """
     if options["force"] and options["skips_existing"]:
-        raise click.UsageError("-f and --skip-existing contradict each other; give one of them")
+        raise click.UsageError("-f and --skip-existing are mutually exclusive")
     _put(cli, paths, PutOptions(**options), recursive, as_json)
 
 
-@verb("moveFromLocal")  # hdfs users know it by this name
+@command("moveFromLocal")  # the HDFS name
 @SOURCES_AND_TARGET
 @put_options
 @pass_cli
-def moveFromLocal_verb(cli: Cli, /, paths: tuple[str, ...], as_json: bool, **options: Any) -> None:  # noqa: N802
-    """Store local files SOURCE... like `put`, and remove each here as soon as it is stored."""
+def moveFromLocal_command(cli: Cli, /, paths: tuple[str, ...], as_json: bool, **options: Any) -> None:  # noqa: N802
+    """Upload the local files SOURCE... like `put`, and remove each one once it is stored."""
     _put(cli, paths, PutOptions(**options, removes_source=True), False, as_json)
 
 
 def _put(cli: Cli, typed: tuple[str, ...], options: PutOptions, recursive: bool, as_json: bool) -> None:
     sources, target_typed = (typed, ".") if len(typed) == 1 else (typed[:-1], typed[-1])
-    if "" in sources:  # Path("") would be the current folder, with all it holds
-        raise click.UsageError("a local source is empty; is a variable of your script unset?")
+    if "" in sources:  # Path("") would upload the entire current directory
+        raise click.UsageError("a local source is an empty string; is a shell variable unset?")
     if STREAM in sources and (len(sources) > 1 or len(typed) == 1 or options.removes_source):
-        raise click.UsageError("stdin (-) is stored alone and under a name: dfs put - NAME")
+        raise click.UsageError("stdin (-) must be the only source and needs a target name: dfs put - NAME")
     if options.is_exact and len(typed) != 2:
-        raise click.UsageError("with -T give one source and one target")
+        raise click.UsageError("-T requires exactly one source and one target")
     is_many = len(sources) > 1 or recursive
     warn_of_replication(cli, options.replication)
     with run_transfer(cli, total_size(sources, recursive), in_parallel=is_many) as run:
@@ -128,7 +129,7 @@ def _put(cli: Cli, typed: tuple[str, ...], options: PutOptions, recursive: bool,
         for source in sources:
             if source == STREAM:
                 if is_directory:
-                    raise IsADirectory(f"{target!r} is a directory; give stdin a file name in it")
+                    raise IsADirectory(f"{target!r} is a directory; specify a file name for stdin")
                 run.do("stdin", partial(_put_open, run, sys.stdin.buffer, target, options))
                 continue
             name = source.rstrip("/").rpartition("/")[2]
@@ -143,37 +144,37 @@ def _put(cli: Cli, typed: tuple[str, ...], options: PutOptions, recursive: bool,
                     if earlier is not None:
                         _put_tree(run, Path(source), own, options, earlier)
                 else:
-                    way = "its files are moved with put -r" if options.removes_source else "add -r"
+                    way = "upload it with put -r" if options.removes_source else "add -r"
                     raise LocalError(f"{source!r} is a directory; {way}")
-    run.tally.leave_out_missing(partial(_is_there, cli))
+    run.tally.subtract_missing_directories(partial(_is_there, cli))
     run.summary("stored", as_json, is_many)
     if any(failure["code"] in FULL for failure in run.failures.kept):
-        _tell_what_is_deleted(cli)
+        _report_deleted_space(cli)
     run.failures.finish()
 
 
-def _tell_what_is_deleted(cli: Cli) -> None:
-    """Tell who finds the disks full that what he has deleted is still there, if it is."""
+def _report_deleted_space(cli: Cli) -> None:
+    """After a disk-full error, report how much space the trash or uncollected garbage still uses."""
     with contextlib.suppress(DfsError):
         space = cli.client.cluster_status().space
         if space.trash_size:
             size = size_text(space.trash_size)
-            run_it = "`dfs expunge` empties it, and says when the space is free"
-            click.echo(f"dfs: {cli.verb}: the trash holds {size}: {run_it}", err=True)
+            run_it = "`dfs expunge` empties it and reports when the space will be freed"
+            click.echo(f"dfs: {cli.command}: the trash holds {size}: {run_it}", err=True)
         elif space.garbage_stored_size:
             size = size_text(space.garbage_stored_size)
-            click.echo(f"dfs: {cli.verb}: {size} that were deleted are still there{grace_text(cli)}", err=True)
+            click.echo(f"dfs: {cli.command}: {size} of deleted data is still on disk{grace_text(cli)}", err=True)
 
 
 def _is_there(cli: Cli, path: str) -> bool:
     try:
         return cli.client.exists(path)
-    except DfsError:  # a name that no path can have
+    except DfsError:  # for example, an invalid name
         return False
 
 
 def total_size(sources: tuple[str, ...], recursive: bool) -> int | None:
-    """Return the bytes to store, for the progress bar only: without a watcher nobody counts."""
+    """Return the total size for the progress bar, or None if it is unknown or stderr is not a terminal."""
     if STREAM in sources or not sys.stderr.isatty():
         return None
     total = 0
@@ -182,14 +183,14 @@ def total_size(sources: tuple[str, ...], recursive: bool) -> int | None:
         try:
             total += local_size(path) if recursive and path.is_dir() else path.stat().st_size
         except OSError:
-            continue  # reported when it is its turn
+            continue  # the upload itself reports the error
     return total
 
 
 def _put_target(cli: Cli, sources: tuple[str, ...], typed: str, options: PutOptions) -> tuple[str, bool, bool | None]:
-    """Return the stored path of the target, whether the sources go into it, and, if not, whether it exists.
+    """Return the absolute target path, whether it is a directory to upload into, and whether the file exists.
 
-    None: nobody has looked whether the names of the new files are taken.
+    The last value is None if existence has not been checked.
     """
     path = cli.resolve(typed)
     needs_directory = len(sources) > 1 or (typed.endswith("/") and not Path(sources[0]).is_dir())
@@ -199,34 +200,34 @@ def _put_target(cli: Cli, sources: tuple[str, ...], typed: str, options: PutOpti
     with contextlib.suppress(NotFound):
         is_directory = cli.client.stat(path).kind is Kind.DIRECTORY
     if not is_directory and not needs_directory:
-        _check_meant(sources[0], typed, options)
+        _reject_glob_accident(sources[0], typed, options)
         return path, False, is_directory is not None
     if is_directory is False:
         raise NotADirectory(f"target {typed!r} is a file, not a directory")
     if is_directory is None:
         if not options.parents:
-            raise NotFound(f"target directory {typed!r} does not exist; add -p to make it")
+            raise NotFound(f"target directory {typed!r} does not exist; add -p to create it")
         cli.client.make_directory(path, parents=True)
         return path, True, None
     return path, not options.is_exact, None
 
 
-def _check_meant(source: str, target: str, options: PutOptions) -> None:
-    """Refuse two names that the shell made of `*.csv`: the first file would get the name of the second."""
+def _reject_glob_accident(source: str, target: str, options: PutOptions) -> None:
+    """Refuse `put a.csv b.csv` from a shell glob, which would upload the first file under the second's name."""
     if options.is_exact or source in (target, STREAM):
         return
     if source.rpartition("/")[:2] == target.rpartition("/")[:2] and os.path.lexists(target):
         raise LocalError(
-            f"{target!r} is a local file, too, and no remote directory; to store both add the directory where they go"
-            f" (. is the current one), to store {source!r} under that name add -T"
+            f"{target!r} is a local file and not a remote directory; to upload both files, add a target"
+            f" directory (such as .); to upload {source!r} under that name, add -T"
         )
 
 
 def _put_file(run: Run, source: Path, target: str, options: PutOptions, is_there: bool | None = None) -> None:
-    """Store a file; `is_there`: whether something has its new name, None when nobody has looked."""
+    """Upload one file; `is_there` says whether the target exists, or is None if that has not been checked."""
     facts = source.stat()
     if not stat.S_ISREG(facts.st_mode):
-        with source.open("rb") as stream:  # a pipe or a device: read it to its end
+        with source.open("rb") as stream:  # a pipe or a device: read until EOF
             _put_open(run, stream, target, options)
         return
     if is_there is None and options.skips_existing:
@@ -237,23 +238,23 @@ def _put_file(run: Run, source: Path, target: str, options: PutOptions, is_there
     if is_there and not options.force:
         raise _exists(target)
     if options.removes_source and _is_same(run.cli, facts, target):
-        raise LocalError(f"{str(source)!r} is {target!r} itself, seen in a mounted folder")
+        raise LocalError(f"{str(source)!r} and {target!r} are the same file, accessed through a mount")
     mtime_ms = stored_time_ms(run, source, facts) if options.preserve else 0
     attributes = attributes_of(facts) if options.preserve and mtime_ms else None
     with opened_source(source, facts, is_growing=options.is_growing) as opened:
         try:
             _put_open(run, opened, target, options, mtime_ms, attributes)
         except Conflict as error:
-            raise explained(error, source, run.began_s) from error
+            raise with_growing_hint(error, source, run.began_s) from error
     if options.removes_source:
         now = source.stat()
         if (now.st_size, now.st_mtime_ns) != (facts.st_size, facts.st_mtime_ns):
-            raise LocalError(f"{str(source)!r} was written to after it was stored; it stays here, with all it holds")
+            raise LocalError(f"{str(source)!r} was modified after the upload, so it was not removed")
         source.unlink()
 
 
 def _is_same(cli: Cli, local: os.stat_result, path: str) -> bool:
-    """Whether a local file is that of the cluster: a mounted folder shows its number, size and time."""
+    """Whether a local file is the cluster file `path` seen through a mount: same inode number, size and mtime."""
     try:
         status = cli.client.stat(path)
     except NotFound:
@@ -293,42 +294,42 @@ def _exists(target: str) -> TargetExists:
 
 
 def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier: list[str]) -> None:
-    """Store a tree; `earlier`: those that were stored there by the same command."""
+    """Upload a tree; `earlier` lists the trees that this command already uploaded to `target`."""
     rules = upload_rules(run, source, target, options.rules)
     make_root(run.cli.client, target, parents=options.parents)
-    below = replace(options, parents=True, skips_existing=False)  # whole directories are looked at for that
+    below = replace(options, parents=True, skips_existing=False)  # existence is checked per directory listing instead
 
-    def doubting(task: Callable[[], None], directory: str) -> Callable[[], None]:
+    def marking_failure(task: Callable[[], None], directory: str) -> Callable[[], None]:
         def act() -> None:
             try:
                 task()
             except EXPECTED:
-                run.tally.doubt(directory)
+                run.tally.mark_uncertain(directory)
                 raise
 
         return act
 
-    def is_odd(facts: os.stat_result) -> bool:
-        """Whether a small file is not simply read and packed with others."""
+    def needs_own_upload(facts: os.stat_result) -> bool:
+        """Whether a small file must be uploaded individually instead of packed with others."""
         is_undated = options.preserve and time_ms(facts) != facts.st_mtime_ns // 1_000_000
         return options.is_growing or is_undated or not has_true_size(facts)
 
     def by_itself(item: PackItem) -> None:
         task = partial(_put_file, run, item.source, item.path, below)
-        run.do(str(item.source), doubting(task, path_rules.parent(item.path)))
+        run.do(str(item.source), marking_failure(task, path_rules.parent(item.path)))
 
-    @lru_cache(maxsize=1)  # a walk asks about one directory after the other
+    @lru_cache(maxsize=1)  # the walk visits one directory at a time
     def files_in(directory: str) -> set[str]:
         try:
             return {entry.path for entry in run.cli.client.list(directory) if entry.kind is Kind.FILE}
         except (NotFound, NotADirectory, InvalidName):
-            return set()  # whoever stores something there hears of it
+            return set()  # the upload into this directory reports the error
 
     def is_there(path: str) -> bool:
         return path_rules.basename(path) in files_in(path_rules.parent(path))
 
     def replaced_by(path: Path) -> str | None:
-        """Return the file of an earlier tree whose place this one would take."""
+        """Return the file from an earlier tree that this one would overwrite, if any."""
         others = (Path(tree, path.relative_to(source)) for tree in earlier)
         return next((str(one) for one in others if one.is_file() and not one.is_symlink()), None)
 
@@ -339,10 +340,10 @@ def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier:
                 run.failed(str(entry.source), same_name(first, str(entry.source), entry.target))
             elif entry.facts is None:
                 task = partial(make_root, run.cli.client, entry.target, parents=True)
-                run.do(str(entry.source), doubting(task, entry.target))
+                run.do(str(entry.source), marking_failure(task, entry.target))
             elif options.skips_existing and is_there(entry.target):
                 run.tally.add(skipped=1)
-            elif entry.facts.st_size > PACKED_FILE_SIZE_MAX or is_odd(entry.facts):
+            elif entry.facts.st_size > PACKED_FILE_SIZE_MAX or needs_own_upload(entry.facts):
                 by_itself(item)
             else:
                 yield item
@@ -352,9 +353,11 @@ def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier:
         run.advance(size)
 
     def failed(item: PackItem, error: DfsError) -> None:
-        run.tally.doubt(path_rules.parent(item.path))
+        run.tally.mark_uncertain(path_rules.parent(item.path))
         is_taken = isinstance(error, AlreadyExists) and not options.force
-        run.failed(str(item.source), _exists(item.path) if is_taken else explained(error, item.source, run.began_s))
+        run.failed(
+            str(item.source), _exists(item.path) if is_taken else with_growing_hint(error, item.source, run.began_s)
+        )
 
     run.cli.client.put_many(
         small_files(),
@@ -367,22 +370,22 @@ def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier:
 
 
 def has_true_size(facts: os.stat_result) -> bool:
-    """Return False for a file that takes no disk and may be shorter than it says, as those of /sys."""
-    return facts.st_blocks > 0 or facts.st_size == 0 or facts.st_size > MADE_SIZE_MAX
+    """Return False for a file with no disk blocks whose reported size may be too large, as in sysfs."""
+    return facts.st_blocks > 0 or facts.st_size == 0 or facts.st_size > SYSFS_SIZE_MAX
 
 
 @contextlib.contextmanager
 def opened_source(path: Path, facts: os.stat_result, *, is_growing: bool) -> Iterator[Path | BinaryIO]:
-    """Yield a file as the client takes it: by its path when it must not change, else as a stream of what is there."""
+    """Yield the path of a file that must not change during the upload, or else a stream of its current content."""
     if not is_growing and has_true_size(facts):
         yield path
         return
     with path.open("rb", buffering=0) as stream:
-        yield cast(BinaryIO, _Beginning(stream, os.fstat(stream.fileno()).st_size)) if facts.st_size else stream
+        yield cast(BinaryIO, _FilePrefix(stream, os.fstat(stream.fileno()).st_size)) if facts.st_size else stream
 
 
-class _Beginning(io.RawIOBase):
-    """The first bytes of a file that goes on growing: as many as there were when it was opened."""
+class _FilePrefix(io.RawIOBase):
+    """A stream over a growing file, limited to the size that it had when opened."""
 
     def __init__(self, file: io.FileIO, size: int) -> None:
         super().__init__()
@@ -394,51 +397,51 @@ class _Beginning(io.RawIOBase):
         return True
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        """Fill what is wanted of the rest; a file that became shorter ends early."""
+        """Read up to the remaining size; a file that has shrunk ends early."""
         got = self._file.readinto(memoryview(buffer)[: self._left])
         self._left -= got
         return got
 
 
 def stored_time_ms(run: Run, path: Path, facts: os.stat_result) -> int:
-    """Return the time to store for a file; say so when it is another one."""
+    """Return the mtime to store for a file, with a warning if it is out of range and has to be clamped."""
     if facts.st_mtime_ns < 0:
-        run.skip(f"{path}: its time is before 1970, which cannot be kept; it is stored as 1970-01-01")
+        run.skip(f"{path}: modification time is before 1970; stored as 1970-01-01")
     elif facts.st_mtime_ns // 1_000_000 > TIME_MS_MAX:
-        run.skip(f"{path}: its time is after the year 9999, which cannot be kept; it is stored as 9999-12-31")
+        run.skip(f"{path}: modification time is after the year 9999; stored as 9999-12-31")
     return time_ms(facts)
 
 
-def explained(error: DfsError, path: Path, since_s: float) -> DfsError:
-    """Return the error of a file that changed while it was read with the option that helps; any other as it is."""
+def with_growing_hint(error: DfsError, path: Path, since_s: float) -> DfsError:
+    """Add a --growing hint to the error of a file that changed while being read; return other errors unchanged."""
     if not isinstance(error, Conflict):
         return error
     try:
         has_changed = path.stat().st_mtime >= since_s
     except OSError:
         has_changed = False
-    return Conflict(f"{error.message}, or add --growing to store what it holds now") if has_changed else error
+    return Conflict(f"{error.message}, or add --growing to upload its current content") if has_changed else error
 
 
-@verb("append")
+@command("append")
 @click.argument("paths", nargs=-1, required=True, type=TransferPath(is_put=True), metavar="SOURCE... TARGET")
-@click.option("-c", "--no-create", is_flag=True, help="TARGET must exist.")
-@click.option("-l", "--lines", is_flag=True, help="Each line is a record of its own, stored as it comes.")
-@click.option("--growing", is_flag=True, help="Add files that others write to, as far as they are there now.")
+@click.option("-c", "--no-create", is_flag=True, help="Fail if TARGET does not exist.")
+@click.option("-l", "--lines", is_flag=True, help="Append each line as a separate record as soon as it is read.")
+@click.option("--growing", is_flag=True, help="Append files that are still being written, up to their current size.")
 @pass_cli
-def append_verb(cli: Cli, paths: tuple[str, ...], no_create: bool, lines: bool, growing: bool) -> None:
-    """Add local SOURCE... at the end of the remote file TARGET, which is made when missing.
+def append_command(cli: Cli, paths: tuple[str, ...], no_create: bool, lines: bool, growing: bool) -> None:
+    """Append the local SOURCE... to the remote file TARGET, creating it if necessary.
 
-    Each source is added whole or not at all; with --lines each line is, between those of other programs that append to
-    the same file. The source `-` is stdin.
+    Each source is appended atomically. With --lines, each line is atomic instead, and may interleave with records from
+    other clients. The source `-` is stdin.
     """
     if len(paths) < 2:
-        raise click.UsageError("give one or more local files (or -) and the remote file to append to")
+        raise click.UsageError("specify at least one local file (or -) and the remote file to append to")
     if paths.count(STREAM) > 1:
         raise click.UsageError("stdin (-) can be read only once")
     target = cli.resolve(paths[-1])
     if paths[-1].endswith("/"):
-        raise IsADirectory(f"{paths[-1]!r} is the name of a directory; give that of a file")
+        raise IsADirectory(f"{paths[-1]!r} names a directory; the target must be a file")
     with run_transfer(cli, total_size(paths[:-1], False), in_parallel=False) as run:
 
         def add(stream: BinaryIO) -> None:
@@ -463,16 +466,16 @@ def append_verb(cli: Cli, paths: tuple[str, ...], no_create: bool, lines: bool, 
                     try:
                         cli.client.append(opened, target, create=not no_create, progress=run.advance)
                     except Conflict as error:
-                        raise explained(error, path, run.began_s) from error
+                        raise with_growing_hint(error, path, run.began_s) from error
     run.failures.finish()
 
 
 def append_lines(
     client: DfsClient, stream: BinaryIO, target: str, *, create: bool, advance: Callable[[int], None]
 ) -> None:
-    """Append each line of a stream, as it comes, as one record; return when all are stored.
+    """Append each line of a stream as one record; return when all are acknowledged.
 
-    An empty stream makes the file when it may. A last line without newline is a record, too.
+    An empty stream still creates the file if `create` is set. A final line without a newline is also a record.
     """
     waiting: deque[tuple[int, Future[int]]] = deque()
     count = 0

@@ -1,4 +1,4 @@
-"""One run of a verb that moves files in or out: its workers, progress bar, failures and final count."""
+"""Shared machinery of transfer commands: worker threads, progress bar, failures and the final summary."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from dfs.client.parallel import begin
 from dfs.errors import Overloaded
 
 STREAM: Final = "-"  # stdin as a source, stdout as a target
-APPEARS_AFTER_S: Final = 1.0  # shorter transfers need no bar
-WORKERS: Final = 8  # files at once: small files wait for fsyncs, not for this machine
-QUEUE_MAX: Final = 64  # tasks that wait; the planner of a tree stays just ahead
+APPEARS_AFTER_S: Final = 1.0  # shorter transfers show no progress bar
+WORKERS: Final = 8  # concurrent files; small files are bound by the servers' fsync latency, not by the client
+QUEUE_MAX: Final = 64  # queued tasks; keeps the tree walk just ahead of the workers
 STOP_WAIT_S: Final = 5.0  # for running transfers to notice an interruption and remove their temporary files
 
 
 class Run:
-    """One put or get of many files: failures are reported at once, what was done is counted."""
+    """One multi-file transfer: reports failures immediately and counts completed work."""
 
     def __init__(self, cli: Cli, progress: Progress) -> None:
         self.cli = cli
@@ -36,16 +36,16 @@ class Run:
         self.failures = cli.failures(say=progress.note)
         self.workers: Workers | None = None
         self.started_s = time.monotonic()
-        self.began_s = time.time()  # by the clock that files have their times from
+        self.began_s = time.time()  # wall clock, for comparison with file mtimes
 
     def advance(self, size: int) -> None:
-        """Count transferred bytes; ends the transfer when the run is over."""
+        """Count transferred bytes; raise `Stopped` if the run was aborted."""
         if self.workers is not None:
             self.workers.check()
         self.progress.advance(size)
 
     def arrived(self, name: str, size: int) -> None:
-        """Count a file that has arrived; with --verbose name it."""
+        """Count a completed file, and print its name with --verbose."""
         self.tally.add(files=1, size=size)
         if self.is_verbose:
             output.line(output.display(name))
@@ -56,7 +56,7 @@ class Run:
         self.failures.add(error, label)
 
     def skip(self, text: str) -> None:
-        self.progress.note(f"dfs: {self.cli.verb}: {output.escape_controls(text)}")
+        self.progress.note(f"dfs: {self.cli.command}: {output.escape_controls(text)}")
 
     def do(self, label: str, task: Callable[[], None]) -> None:
         """Run a task now, or on a worker thread."""
@@ -67,16 +67,16 @@ class Run:
             self.workers.submit(label, task)
 
     def summary(
-        self, done: str, as_json: bool, is_told: bool, *, tells_removed: bool = False, is_dry: bool = False
+        self, done: str, as_json: bool, prints_text: bool, *, includes_removed: bool = False, is_dry: bool = False
     ) -> None:
-        """Print the final count; of a dry run what would have been done, and not how quickly."""
+        """Print the final summary; for a dry run, omit the duration and throughput."""
         tally, seconds = self.tally, time.monotonic() - self.started_s
         if as_json:
-            names = "file_count removed_count size" if tells_removed else "file_count directory_count size"
+            names = "file_count removed_count size" if includes_removed else "file_count directory_count size"
             counts = output.fields(tally, f"{names} skipped_count")
             failures = {"failure_count": self.failures.count, "failures": self.failures.kept}
             output.print_json({**counts, **failures, "seconds": round(seconds, 3)})
-        elif is_told:
+        elif prints_text:
             parts = [output.count_text(tally.file_count, "file")]
             if tally.directory_count:
                 parts.append(f"in {output.count_text(tally.directory_count, 'directory', 'directories')}")
@@ -94,8 +94,8 @@ class Run:
 
 @contextmanager
 def run_transfer(cli: Cli, total: int | None, *, in_parallel: bool) -> Iterator[Run]:
-    """Yield a run with its bar and workers; the workers have finished when it ends."""
-    with Progress(cli.verb, total) as progress:
+    """Yield a `Run` with its progress bar and workers, and wait for the workers on exit."""
+    with Progress(cli.command, total) as progress:
         run = Run(cli, progress)
         if not in_parallel:
             yield run
@@ -107,14 +107,16 @@ def run_transfer(cli: Cli, total: int | None, *, in_parallel: bool) -> Iterator[
 
 @dataclass(slots=True)
 class Tally:
-    """What was done so far; counted from any thread."""
+    """Thread-safe counters of completed work."""
 
     file_count: int = 0
     directory_count: int = 0
     size: int = 0
     removed_count: int = 0  # from the target of a sync
-    skipped_count: int = 0  # links, sockets, devices; with --skip-existing what exists
-    doubtful: set[str] = field(default_factory=set)  # remote directories that were counted, with failures in them
+    skipped_count: int = 0  # links, sockets, devices, and existing files with --skip-existing
+    uncertain: set[str] = field(
+        default_factory=set
+    )  # counted remote directories that a failure may have left uncreated
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def add(self, *, files: int = 0, size: int = 0, directories: int = 0, skipped: int = 0, removed: int = 0) -> None:
@@ -125,15 +127,15 @@ class Tally:
             self.skipped_count += skipped
             self.removed_count += removed
 
-    def doubt(self, directory: str) -> None:
+    def mark_uncertain(self, directory: str) -> None:
         with self.lock:
-            self.doubtful.add(directory)
+            self.uncertain.add(directory)
 
-    def leave_out_missing(self, exists: Callable[[str], bool]) -> None:
-        """Count no directory that was to come about with a file, and did not."""
+    def subtract_missing_directories(self, exists: Callable[[str], bool]) -> None:
+        """Subtract the directories that were never created because the uploads into them failed."""
         seen: set[str] = set()
-        for doubtful in self.doubtful:
-            directory = doubtful
+        for uncertain in self.uncertain:
+            directory = uncertain
             while directory not in seen and not exists(directory):
                 seen.add(directory)
                 self.directory_count -= 1
@@ -141,9 +143,9 @@ class Tally:
 
 
 class Progress:
-    """Counts bytes from any thread, and shows a bar on stderr to a person who waits longer than a second.
+    """A thread-safe byte counter that shows a progress bar on a terminal after one second.
 
-    `total` is `None` when nobody knows the end (a pipe).
+    `total` is None if the size is unknown, as for a pipe.
     """
 
     def __init__(self, label: str, total: int | None) -> None:
@@ -167,23 +169,23 @@ class Progress:
                 self._bar = None
 
     def advance(self, size: int) -> None:
-        """Count bytes; a negative number takes some back."""
+        """Add `size` bytes; a negative value rolls progress back."""
         with self._lock:
             self._done += size
             if self._bar is not None:
                 self._bar.update(self._task, completed=self._done, speed=self._speed())
             elif self._may_show and time.monotonic() - self._started_s > APPEARS_AFTER_S:
-                self._appear()
+                self._show_bar()
 
     def note(self, text: str) -> None:
-        """Print a line on stderr without tearing the bar."""
+        """Print a line to stderr without corrupting the progress bar."""
         with self._lock:
             if self._bar is None:
                 print(text, file=sys.stderr, flush=True)
             else:
                 self._bar.console.print(text, markup=False, highlight=False, soft_wrap=True)
 
-    def _appear(self) -> None:
+    def _show_bar(self) -> None:
         from rich import progress
         from rich.console import Console
 
@@ -196,25 +198,25 @@ class Progress:
             progress.TimeRemainingColumn() if known else progress.TimeElapsedColumn(),
             console=Console(stderr=True),
             transient=True,
-            redirect_stdout=sys.stdout.isatty(),  # else what is printed meanwhile would go to stderr
+            redirect_stdout=sys.stdout.isatty(),  # otherwise piped output would be redirected to stderr
         )
         self._task = self._bar.add_task(self._label, total=self._total, completed=self._done, speed=self._speed())
         self._bar.start()
 
     def _speed(self) -> str:
-        """Return the speed since the beginning, as the closing line tells it."""
+        """Return the average throughput, formatted as in the final summary."""
         return f"{output.size_text(self._done / (time.monotonic() - self._started_s))}/s"
 
 
 class Stopped(Exception):
-    """Raised inside a task whose run is over; ends its transfer."""
+    """Raised inside a task to cancel its transfer when the run is aborted."""
 
 
 class Workers:
-    """Run submitted tasks on `count` threads (context manager).
+    """A context manager that runs submitted tasks on `count` threads.
 
-    An expected error of a task goes to `on_failure(label, error)`, and the others go on. An error that every task would
-    meet (no quorum, wrong secret) or a bug ends the run and is raised by `finish`.
+    An expected error goes to `on_failure(label, error)` and the other tasks continue. A fatal error (no quorum, wrong
+    secret) or a bug aborts the run and is raised by `finish`.
     """
 
     def __init__(self, on_failure: Callable[[str, BaseException], None], count: int = WORKERS) -> None:
@@ -234,28 +236,28 @@ class Workers:
             except Overloaded:
                 if not self._threads:
                     raise
-                break  # the others do all of it
+                break  # continue with the threads that did start
         return self
 
     def __exit__(self, *_error: object) -> None:
-        """Leave no thread behind: an ended run waits only until running tasks noticed."""
+        """Stop the workers, waiting briefly for running tasks to notice."""
         self._stop.set()
         for thread in self._threads:
             thread.join(STOP_WAIT_S)
 
     def check(self) -> None:
-        """Raise `Stopped` when the run is over; called from inside tasks as they progress."""
+        """Raise `Stopped` if the run was aborted; tasks call this as they make progress."""
         if self._stop.is_set():
             raise Stopped
 
     def submit(self, label: str, task: Callable[[], None]) -> None:
-        """Queue a task; waits while the queue is full; raises what ended the run."""
+        """Queue a task, blocking while the queue is full; raise the error that aborted the run, if any."""
         if not self._put((label, task)):
             self._raise_fatal()
             raise Stopped
 
     def finish(self) -> None:
-        """Wait until all tasks are done; raise what ended the run early."""
+        """Wait for all tasks; raise the error that aborted the run, if any."""
         for _ in self._threads:
             self._put(None)
         for thread in self._threads:
@@ -263,13 +265,13 @@ class Workers:
         self._raise_fatal()
 
     def _put(self, item: tuple[str, Callable[[], None]] | None) -> bool:
-        """Return whether there was room in the queue before the run was over."""
+        """Enqueue `item`; return False if the run was aborted first."""
         while not self._stop.is_set():
             try:
                 self._tasks.put(item, timeout=0.2)
                 return True
             except queue.Full:
-                continue  # look whether the run is over, then wait again
+                continue  # check for an abort, then wait again
         return False
 
     def _raise_fatal(self) -> None:
@@ -288,7 +290,7 @@ class Workers:
                 self._do(*item)
             except Stopped:
                 return
-            except Exception as error:  # noqa: BLE001 - the thread's root: what ends the run is raised by finish
+            except Exception as error:  # noqa: BLE001 - top of the thread; `finish` re-raises the error
                 with self._lock:
                     self._fatal = self._fatal or error
                 self._stop.set()

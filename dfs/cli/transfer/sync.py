@@ -15,10 +15,10 @@ import click
 
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError, report
-from dfs.cli.group import F, json_option, pass_cli, verb
+from dfs.cli.group import F, command, json_option, pass_cli
 from dfs.cli.operands import SyncPath
 from dfs.cli.transfer.cluster_directories import download_rules, source_in_target, upload_rules
-from dfs.cli.transfer.filters import PatternVerb, pattern_options
+from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import run_transfer
 from dfs.cli.transfer.sync_directions import Download, RunOptions, Upload
 from dfs.formatting import shell_quote
@@ -51,7 +51,7 @@ def _rsync_flags(function: F) -> F:
     return click.option(*_IMPLIED_FLAGS, "implied", is_flag=True, expose_value=False, hidden=True)(function)
 
 
-class _SyncVerb(PatternVerb):
+class _SyncCommand(PatternCommand):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Treat -h without operands as --help, as rsync does."""
         values, _, _ = self.make_parser(ctx).parse_args(list(args))
@@ -60,7 +60,7 @@ class _SyncVerb(PatternVerb):
         return super().parse_args(ctx, ["--help"] if values.get("human_readable") and not has_operands else args)
 
 
-@verb("sync", cls=_SyncVerb)
+@command("sync", cls=_SyncCommand)
 @click.argument("paths", nargs=-1, required=True, type=SyncPath(), metavar="SOURCE TARGET")
 @click.option(
     "--delete",
@@ -76,7 +76,7 @@ class _SyncVerb(PatternVerb):
 @_rsync_flags
 @json_option
 @pass_cli
-def sync_verb(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: bool, **flags: Any) -> None:
+def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: bool, **flags: Any) -> None:
     """Synchronize the contents of the directory SOURCE to the directory TARGET, copying only what changed.
 
     Write the cluster side as dfs:/PATH. A file is unchanged if its size and modification time are equal on both
@@ -120,7 +120,7 @@ def sync_verb(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: bool, 
         )
         (Upload if is_upload else Download)(run, local, remote, plan_options, options).execute()
     done = ("would store", "stored") if is_upload else ("would fetch", "fetched")
-    run.summary(done[not is_dry], as_json, not is_quiet, tells_removed=True, is_dry=is_dry)
+    run.summary(done[not is_dry], as_json, not is_quiet, includes_removed=True, is_dry=is_dry)
     run.failures.finish()
 
 

@@ -1,4 +1,4 @@
-"""Checks of a local file that a command is told to write."""
+"""Safety checks for local files that a command is about to write."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The walks over local and remote trees for `put -r` and `get -r`.
+"""Local and remote tree walks for `put -r` and `get -r`.
 
-A tree is never held in memory: each walk keeps one listing per level. Symbolic links are not followed, neither read
-from (put) nor written through (get).
+A walk holds one listing per level in memory, never the whole tree. Symbolic links are not followed: `put` does not read
+through them, and `get` does not write through them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dfs.sync.patterns import Rules
 
 
 class LocalEntry(NamedTuple):
-    """A file to store, or a directory that no file brings about."""
+    """A file to upload, or an empty directory, which must be created explicitly."""
 
     source: Path
     target: str
@@ -32,7 +32,7 @@ class LocalEntry(NamedTuple):
 
 
 def local_size(root: Path) -> int:
-    """Return the bytes of all regular files below; what cannot be read counts nothing."""
+    """Return the total size of the regular files under `root`, ignoring unreadable entries."""
     total = 0
     stack = [str(root)]
     while stack:
@@ -44,14 +44,14 @@ def local_size(root: Path) -> int:
                     elif entry.is_file(follow_symlinks=False):
                         total += entry.stat(follow_symlinks=False).st_size
         except OSError:
-            continue  # the walk that stores will meet it again and report it
+            continue  # the upload's own walk reports the error
     return total
 
 
 def local_entries(run: Run, root: Path, target: str, rules: Rules) -> Iterator[LocalEntry]:
-    """Yield what is below a local directory and takes part, sorted by name; directories only when they are empty.
+    """Yield the files and empty directories under `root` that pass the filters, sorted by name.
 
-    A file's commit makes the directories above it, so that a tree costs one call per file.
+    Committing a file creates its parent directories, so a tree needs only one request per file.
     """
     stack = [(root, target)]
     top = len(paths.join(target, ""))
@@ -63,7 +63,7 @@ def local_entries(run: Run, root: Path, target: str, rules: Rules) -> Iterator[L
         except OSError as error:
             run.failed(str(directory), error)
             if directory != root:
-                run.tally.doubt(paths.parent(remote))
+                run.tally.mark_uncertain(paths.parent(remote))
             continue
         run.tally.add(directories=1)
         below: list[tuple[Path, str]] = []
@@ -80,7 +80,7 @@ def local_entries(run: Run, root: Path, target: str, rules: Rules) -> Iterator[L
                     facts = entry.stat(follow_symlinks=False)
                 except OSError as error:
                     run.failed(entry.path, error)
-                    run.tally.doubt(remote)
+                    run.tally.mark_uncertain(remote)
                     continue
                 yield LocalEntry(path, child, facts)
             else:
@@ -102,20 +102,19 @@ def _what(entry: os.DirEntry[str]) -> str:
 
 
 def make_root(client: DfsClient, path: str, *, parents: bool) -> None:
-    """Make the remote root of a tree; an existing directory is fine."""
+    """Create the remote root of a tree, unless it already exists as a directory."""
     try:
         client.make_directory(path, parents=parents)
     except AlreadyExists:
         if client.stat(path).kind is not Kind.DIRECTORY:
-            raise LocalError(f"{path!r} exists and is a file; a directory cannot go there") from None
+            raise LocalError(f"cannot create directory {path!r}: it exists and is a file") from None
 
 
 def remote_pages(run: Run, root: str, target: Path, rules: Rules) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
-    """Yield the files below a remote directory that take part, page by page; make its directories under `target` on the
-    way."""
+    """Yield pages of the files under `root` that pass the filters, creating their directories under `target`."""
     if not _make_local(run, root, target):
         return
-    skipped = ""  # a directory, with "/", that takes no part or could not be made here: nothing below it is fetched
+    skipped = ""  # prefix, ending in "/", of a directory that is excluded or could not be created locally
     for page in run.cli.client.locate_many(root):
         items: list[UnpackItem] = []
         for file in page.files:
@@ -140,16 +139,16 @@ def remote_pages(run: Run, root: str, target: Path, rules: Rules) -> Iterator[tu
 
 
 def local_child(directory: Path, name: str) -> Path:
-    """Return the local path of a remote name, directly in `directory`; raise `LocalError` when there is none."""
+    """Return the local path of `name` in `directory`; raise `LocalError` if the name would escape it."""
     if name in ("", ".", "..") or "/" in name or "\0" in name or os.sep in name:
-        raise LocalError(f"the name {name!r} would leave the target directory; it is not fetched")
+        raise LocalError(f"skipped the name {name!r}: it would escape the target directory")
     return directory / name
 
 
 def _make_local(run: Run, path: str, target: Path) -> bool:
     try:
         if target.is_symlink():
-            raise LocalError(f"{str(target)!r} is a symbolic link; nothing is written through it")
+            raise LocalError(f"{str(target)!r} is a symbolic link; refusing to write through it")
         target.mkdir(exist_ok=True)
     except (OSError, LocalError) as error:
         run.failed(path, error)
