@@ -1,4 +1,4 @@
-"""Do fsck, explain, doctor, admin report and the metrics tell the truth about real processes, whole and half dead?"""
+"""fsck, explain, doctor, admin report and metrics on real processes, from healthy to without quorum."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from dfs.local.ports import free_ports
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 
 pytestmark = pytest.mark.timeout(240)
-SIZES = [150_000] * 11 + [2_500_000]  # chunks that share a file on the disk, and three with files of their own
+SIZES = [150_000] * 11 + [2_500_000]  # chunks that share a file on disk, and three with their own files
 CHUNKS = 14
-OLD = b"old" * 2000  # too much for the masters' state
-OF_THE_CLUSTER = {"ports", "versions", "clocks", "quorum", "journal", "servers", "chunks"}
+OLD = b"old" * 2000  # too large to be stored inline
+CLUSTER_TOPICS = {"ports", "versions", "clocks", "quorum", "journal", "servers", "chunks"}
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
-    """Return a cluster that shows metrics and repairs nothing while a test looks."""
+    """Yield a cluster with metrics enabled and repair delayed beyond the end of the test."""
     made = ClusterUnderTest(
         tmp_path,
         chunk_size=1 << 20,
@@ -62,21 +62,21 @@ def scraped(address: str) -> dict[str, float]:
         }
 
 
-def test_the_tools_tell_of_a_cluster_that_is_whole_then_damaged_then_half_dead(cluster: ClusterUnderTest) -> None:
+def test_diagnostics_of_a_healthy_then_corrupt_then_degraded_cluster(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         client.make_directory("/d")
         for number, size in enumerate(SIZES):
             client.put(io.BytesIO(bytes([number]) * size), f"/d/f{number:02}")
         client.put(io.BytesIO(OLD), "/old")
         client.delete("/old")
-    check_whole(cluster)
+    check_healthy(cluster)
     check_metrics(cluster)
-    check_damage_is_found(cluster)
+    check_corruption_is_found(cluster)
     check_a_dead_server_is_explained(cluster)
     check_without_a_majority(cluster)
 
 
-def check_whole(cluster: ClusterUnderTest) -> None:
+def check_healthy(cluster: ClusterUnderTest) -> None:
     code, fsck = run_json(cluster, "fsck", "/", "--files", "--locations")
     assert (code, fsck["summary"]["is_healthy"]) == (0, True)
     assert (fsck["summary"]["file_count"], fsck["summary"]["chunk_count"]) == (len(SIZES), CHUNKS)
@@ -85,27 +85,27 @@ def check_whole(cluster: ClusterUnderTest) -> None:
 
     def is_nothing_wrong() -> bool:
         told[:] = run_json(cluster, "doctor")[1]["findings"]
-        return all(finding["level"] == "OK" for finding in told if finding["topic"] in OF_THE_CLUSTER)
+        return all(finding["level"] == "OK" for finding in told if finding["topic"] in CLUSTER_TOPICS)
 
     wait_until(is_nothing_wrong, WAIT_S, "the doctor finds nothing wrong (heartbeats are late on a busy machine)")
-    assert {finding["topic"] for finding in told} >= OF_THE_CLUSTER | {"config", "secret", "disk"}
+    assert {finding["topic"] for finding in told} >= CLUSTER_TOPICS | {"config", "secret", "disk"}
     report = cluster.run_cli("admin", "report").stdout.decode()
     assert f"in {len(SIZES)} files, 1 directory\n" in report
     assert len(re.findall(r"State: +(?:alive|late|slow), heartbeat", report)) == 4
     deleted = cluster.run_cli("explain", "/old")
-    assert b"`dfs undelete /old` brings it back until" in deleted.stdout
+    assert b"`dfs undelete /old` can restore it until" in deleted.stdout
 
 
 def check_metrics(cluster: ClusterUnderTest) -> None:
-    """What was done is counted; on a busy machine some of it is done twice, or another master has come to lead."""
+    """Check the counters, allowing for retries and leader changes on a busy machine."""
     page: dict[str, float] = {}
 
-    def is_told() -> bool:
+    def is_reported() -> bool:
         page.update(scraped(cluster.config.master(cluster.leader()).metrics_address))
         told = (page["dfs_files"], page.get("dfs_chunks_by_live_replicas|3+"), page.get("dfs_chunk_servers|dead"))
         return told == (len(SIZES), CHUNKS + 1, 0)
 
-    wait_until(is_told, WAIT_S, "the leader tells of all files, chunks and servers")
+    wait_until(is_reported, WAIT_S, "the leader reports all files, chunks and servers")
     assert page["dfs_master_journal_sync_seconds_count"] > 0
     pages = [scraped(master.metrics_address) for master in cluster.config.masters]
     commits = sum(found.get("dfs_master_request_seconds_count|CommitFile", 0) for found in pages)
@@ -113,7 +113,7 @@ def check_metrics(cluster: ClusterUnderTest) -> None:
     wait_until(
         lambda: sum(scraped(m.metrics_address)["dfs_master_is_leader"] for m in cluster.config.masters) == 1,
         WAIT_S,
-        "one master says that it leads",
+        "exactly one master reports being the leader",
     )
     servers = [scraped(server.metrics_address) for server in cluster.config.chunk_servers]
     received, stored = sum(found["dfs_chunk_received_bytes_total"] for found in servers), 3 * (sum(SIZES) + len(OLD))
@@ -123,7 +123,7 @@ def check_metrics(cluster: ClusterUnderTest) -> None:
     assert all(found["dfs_chunk_heartbeat_age_seconds"] < WAIT_S for found in servers)
 
 
-def check_damage_is_found(cluster: ClusterUnderTest) -> None:
+def check_corruption_is_found(cluster: ClusterUnderTest) -> None:
     _, before = run_json(cluster, "fsck", "/", "--files", "--locations")
     used = {chunk["handle"] for file in before["files"] for chunk in file["chunks"]}
     replica = next(replica for replica in cluster.replicas("c1") if id_text(replica.handle) in used)
@@ -142,11 +142,11 @@ def check_a_dead_server_is_explained(cluster: ClusterUnderTest) -> None:
 
     fsck: dict[str, Any] = {}
 
-    def is_dead() -> bool:  # a master that begins to lead presumes it alive for a while
-        is_told = b"c4" in cluster.run_cli("admin", "report", "--dead").stdout
+    def is_dead() -> bool:  # a new leader presumes a server alive for a while
+        is_reported = b"c4" in cluster.run_cli("admin", "report", "--dead").stdout
         code, found = run_json(cluster, "fsck", "/d")
         fsck.update(found)
-        return is_told and (code, found["summary"]["is_healthy"]) == (1, False)
+        return is_reported and (code, found["summary"]["is_healthy"]) == (1, False)
 
     wait_until(is_dead, WAIT_S, "c4 counts as dead", interval_s=0.5)
     assert fsck["summary"]["is_readable"]
@@ -158,8 +158,10 @@ def check_a_dead_server_is_explained(cluster: ClusterUnderTest) -> None:
         )
     )
     text = cluster.run_cli("explain", path).stdout.decode()
-    assert re.search(r"c4 \(rack r4, 127\.0\.0\.1:\d+\) is dead: silent for ", text)
-    assert re.search(r"Next: c4 is silent for \S+; its replicas are copied to \S+ from 1h00m on, in about \S+\.", text)
+    assert re.search(r"c4 \(rack r4, 127\.0\.0\.1:\d+\) is dead: no heartbeat for ", text)
+    assert re.search(
+        r"Next: c4 has been unresponsive for \S+; its replicas are copied to \S+ after 1h00m, in about \S+\.", text
+    )
     findings = run_json(cluster, "doctor")[1]["findings"]
     dead = [f for f in findings if f["topic"] == "servers" and f["level"] == "FAIL"]
     assert len(dead) == 1

@@ -1,4 +1,4 @@
-"""Do the Python examples of the README, the library page and the fsspec page work as pasted, beside a cluster.ini?"""
+"""The Python examples in the README, the library reference and the fsspec guide run unmodified."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def examples(document: str) -> list[str]:
     return re.findall(r"^```python\n(.+?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-def test_every_example_works_as_pasted_and_does_so_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_example_runs_twice_unmodified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = {
         document: examples(document) for document in ("README.md", "docs/reference/library.md", "docs/guide/fsspec.md")
     }
@@ -28,7 +28,7 @@ def test_every_example_works_as_pasted_and_does_so_again(tmp_path: Path, monkeyp
     assert len(found["docs/guide/fsspec.md"]) >= 7
     with ClusterUnderTest(tmp_path) as cluster:
         monkeypatch.chdir(cluster.folder)
-        Path("photo.jpg").write_bytes(bytes(range(256)) * 100)  # what the reader has
+        Path("photo.jpg").write_bytes(bytes(range(256)) * 100)  # the file that the examples assume
         for document, codes in found.items():
             for code in codes * 2:
                 exec(compile(code, document, "exec"), {"__name__": "__main__"})

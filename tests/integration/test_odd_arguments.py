@@ -1,7 +1,7 @@
-"""Does no argument, however odd, end in "a bug in dfs"?
+"""Fuzz the CLI: no argument may cause "a bug in dfs".
 
-Every verb that runs or stops no daemon and mounts nothing is typed with odd values at each place where it takes one, on
-a real cluster. Local names stay below a folder of the test's own.
+Every command that does not start, stop or mount anything runs against a real cluster with unusual values for its
+arguments and options. Local paths stay under the test's own directory.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from click.testing import CliRunner
 from dfs.cli import exit_codes
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.cli.registry import HIDDEN, VERBS
+from dfs.cli.registry import COMMANDS, HIDDEN
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(400)
-CALLS = 300  # of all that could be typed; each run draws others
+CALLS = 300  # random sample of command lines, different in each run
 DAEMONS = frozenset({"up", "down", "master", "chunk", "chaos"})
-WRITERS = frozenset({"get", "getmerge", "sync", "admin"})  # of files of this machine
-MOUNTS = frozenset({"mount", "umount"})  # an odd argument as "/" is a folder of this machine, on which root may mount
+WRITERS = frozenset({"get", "getmerge", "sync", "admin"})  # commands that write local files
+MOUNTS = frozenset({"mount", "umount"})  # as root, an argument such as "/" would mount over a real directory
 NUMBERS = ("-1", "0", "1", "007", "1e3", "nan", "inf", "-inf", "1e999", "9" * 25, "٣", "²", "½", "0x10", "1_000", "+1")
 WORDS = (
     "",
@@ -73,9 +73,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
         yield running
 
 
-def every_verb() -> Iterator[tuple[tuple[str, ...], click.Command]]:
+def every_command() -> Iterator[tuple[tuple[str, ...], click.Command]]:
     root = click.Context(cli, info_name="dfs")
-    for name in (*VERBS, *HIDDEN):
+    for name in (*COMMANDS, *HIDDEN):
         command = cli.get_command(root, name)
         assert command is not None
         if name in DAEMONS | MOUNTS:
@@ -91,15 +91,15 @@ def every_verb() -> Iterator[tuple[tuple[str, ...], click.Command]]:
 
 
 def calls(rng: random.Random) -> Iterator[list[str]]:
-    """Yield command lines without end, every verb equally often."""
-    verbs = list(every_verb())
+    """Yield command lines indefinitely, covering all commands equally."""
+    commands = list(every_command())
     while True:
-        for words, command in verbs:
+        for words, command in commands:
             line = list(words)
             options = [
                 option
                 for option in command.params
-                if isinstance(option, click.Option) and option.name not in ("config", "follow")  # -f never ends
+                if isinstance(option, click.Option) and option.name not in ("config", "follow")  # -f never exits
             ]
             for option in rng.sample(options, min(len(options), rng.randrange(3))):
                 line.append(rng.choice(option.opts))
@@ -108,12 +108,14 @@ def calls(rng: random.Random) -> Iterator[list[str]]:
             line += rng.choices(ARGUMENTS, k=rng.choice((0, 1, 1, 1, 2, 2, 3)))
             if WRITERS.isdisjoint(words):
                 yield line
-            else:  # an absolute name is one of this machine, but for the first argument of `get`
+            else:  # absolute paths are local, except for the first argument of `get`
                 kept = len(words) + ("admin" not in words)
                 yield [*line[:kept], *(word.lstrip("/") for word in line[kept:])]
 
 
-def test_no_argument_ends_in_a_bug(cluster: ClusterUnderTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_argument_causes_an_internal_error(
+    cluster: ClusterUnderTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     here = tmp_path / "a" / "b" / "c"
     here.mkdir(parents=True)
     monkeypatch.chdir(here)
@@ -128,7 +130,8 @@ def test_no_argument_ends_in_a_bug(cluster: ClusterUnderTest, tmp_path: Path, mo
         (here / "local").write_bytes(b"1")
         if not os.path.lexists(here / "loop"):
             (here / "loop").symlink_to("loop")
-        for made in (["mkdir", "-p", "/d"], ["touch", "/d/f"]) if number % 50 == 0 else ():  # they may be gone
+        # Recreate them in case a command removed them.
+        for made in (["mkdir", "-p", "/d"], ["touch", "/d/f"]) if number % 50 == 0 else ():
             runner.invoke(cli, made, obj=Cli())
         result = runner.invoke(cli, line, input=b"line\n", obj=Cli())
         if "a bug in dfs" in result.stderr or result.exit_code not in codes:
@@ -137,7 +140,7 @@ def test_no_argument_ends_in_a_bug(cluster: ClusterUnderTest, tmp_path: Path, mo
     assert set(Path("/").iterdir()) == machine, f"files of this machine were made or removed: seed {seed}"
 
 
-def test_ending_a_tail_prints_its_documented_json(cluster: ClusterUnderTest) -> None:
+def test_seal_prints_its_documented_json(cluster: ClusterUnderTest) -> None:
     assert cluster.run_cli("append", "--lines", "-", "/log", stdin=b"record\n").returncode == 0
     reply = json.loads(cluster.run_cli("admin", "tail", "/log", "--json").stdout)
     assert (reply["path"], reply["outcome"], reply["length"], len(reply["servers"])) == ("/log", "sealed", 7, 2)

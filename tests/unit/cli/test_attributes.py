@@ -1,4 +1,4 @@
-"""Do chmod, chown, ln, getfattr and setfattr take what the programs of these names take?"""
+"""Modes, owners and attribute values are parsed as the standard Linux tools parse them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MODES = (
 
 
 @pytest.mark.parametrize("kind", ["file", "directory"])
-def test_a_mode_gives_what_chmod_gives(kind: str, tmp_path: Path) -> None:
+def test_mode_expressions_match_chmod(kind: str, tmp_path: Path) -> None:
     path = tmp_path / kind
     if kind == "file":
         path.touch()
@@ -36,13 +36,13 @@ def test_a_mode_gives_what_chmod_gives(kind: str, tmp_path: Path) -> None:
             expected = path.stat().st_mode
             subprocess.run(
                 ["chmod", "--", mode, str(path)], check=True, stderr=subprocess.DEVNULL
-            )  # warns of the umask
+            )  # chmod warns about the umask
             found = changed_mode(mode, expected, umask)
             assert oct(found) == oct(path.stat().st_mode & 0o7777), f"{mode} of {before:o}"
 
 
 @given(st.binary(max_size=30))
-def test_a_value_is_typed_as_it_is_shown(value: bytes) -> None:
+def test_displayed_xattr_value_round_trips(value: bytes) -> None:
     assert typed_value(shown_value(value)) == value
 
 
@@ -51,13 +51,13 @@ def test_values_may_be_text_hex_or_base64() -> None:
 
 
 @pytest.mark.parametrize(("uid_change", "expected"), [(0, 0o6755), (1, 0o755)])
-def test_a_program_runs_as_another_user_only_when_its_owner_came_with_it(
+def test_setuid_is_preserved_only_with_its_owner(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uid_change: int, expected: int
 ) -> None:
     path = tmp_path / "program"
     path.touch()
     facts = path.stat()
-    monkeypatch.setattr(os, "geteuid", lambda: 1000)  # who may give files to nobody
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)  # an unprivileged user cannot chown
     uid = facts.st_uid + uid_change
     set_local(path, LocatedFile("", Kind.FILE, 0, 1, 1, 1, (), mode=0o106755, uid=uid, gid=facts.st_gid))
     assert oct(path.stat().st_mode & 0o7777) == oct(expected)

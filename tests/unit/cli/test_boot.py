@@ -1,4 +1,4 @@
-"""Does what starts at boot, by the units and the line for /etc/fstab, say what the program and systemd understand?"""
+"""The systemd units and the /etc/fstab line use options that dfs and systemd accept."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ UNITS = sorted((ROOT / "deploy").glob("*.service"))
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
-def test_units_give_the_program_arguments_that_it_knows(unit: Path) -> None:
+def test_units_pass_valid_arguments(unit: Path) -> None:
     (command,) = re.findall(r"^ExecStart=(.*)$", unit.read_text("utf-8"), re.MULTILINE)
     program, *arguments = shlex.split(command)
     assert program == "/opt/dfs/bin/dfs"
-    result = CliRunner().invoke(cli, [*arguments, "--help"])  # which comes after the check of their names
+    result = CliRunner().invoke(cli, [*arguments, "--help"])  # --help is handled after option names are validated
     assert result.exit_code == 0, result.output
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
-def test_units_start_again_what_missed_something_that_may_still_come(unit: Path) -> None:
-    """An address, a name, a disk or a file of the configuration."""
+def test_units_restart_after_transient_startup_failures(unit: Path) -> None:
+    """An address, a host name, a disk or a configuration file may become available later."""
     text = unit.read_text("utf-8")
     (final,) = re.findall(r"^RestartPreventExitStatus=(.*)$", text, re.MULTILINE)
     assert not {EXIT_FAILED, EXIT_UNREACHABLE, EXIT_CONFIG} & set(map(int, final.split()))
@@ -36,8 +36,8 @@ def test_units_start_again_what_missed_something_that_may_still_come(unit: Path)
     assert "\nStartLimitIntervalSec=0\n" in text
 
 
-def test_what_systemd_reads_below_unit_only_stands_there() -> None:
-    """Units, and what documents tell people to add to them: systemd passes over a line in the wrong section."""
+def test_unit_directives_are_in_the_unit_section() -> None:
+    """systemd ignores a directive in the wrong section. Checks the units and the drop-ins in the docs."""
     sections = [
         section
         for source in (*UNITS, *(ROOT / "docs").rglob("*.md"), *(ROOT / "deploy").glob("*.md"))
@@ -47,13 +47,13 @@ def test_what_systemd_reads_below_unit_only_stands_there() -> None:
     assert not re.findall(r"(?m)^ *(?:After|Before|Wants|Requires\w*|BindsTo|StartLimit\w*)=.*", "\n".join(sections))
 
 
-def test_a_folder_that_is_mounted_at_boot_waits_for_the_cluster() -> None:
+def test_boot_mount_waits_for_the_cluster() -> None:
     (line,) = re.findall(r"^    dfs:.*$", (ROOT / "docs" / "guide" / "mount.md").read_text("utf-8"), re.MULTILINE)
     in_unit = re.findall(r" -o (\S+)", (ROOT / "deploy" / "dfs-mount@.service").read_text("utf-8"))
     for options in (line.split()[3], *in_unit):
         assert parse_options(options, MountOptions()).is_patient
     assert len(in_unit) == 1
-    assert "x-systemd.mount-timeout=infinity" in line, "systemd gives up after 90 seconds"
+    assert "x-systemd.mount-timeout=infinity" in line, "systemd's default timeout is 90 seconds"
 
 
 def test_mount_unit_stops_after_its_users_and_before_the_local_servers() -> None:

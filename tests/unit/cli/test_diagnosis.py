@@ -1,4 +1,4 @@
-"""Do `explain`, `doctor` and `admin report` gather what they tell, at every level of health, and end as documented?"""
+"""Output and exit codes of `explain`, `doctor` and `admin report`, for healthy and degraded clusters."""
 
 from __future__ import annotations
 
@@ -45,43 +45,43 @@ def kill(client: MemoryClient, name: str, age_s: float) -> None:
 # --- explain ------------------------------------------------------------------------------------------
 
 
-def test_explain_tells_of_a_file_what_happens_next(client: MemoryClient, run: Run) -> None:
+def test_explain_shows_next_repair_step_for_a_file(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"12345"), "/f")
-    assert run("explain", "/f").output.endswith("  Next: nothing is to be done.\n")
+    assert run("explain", "/f").output.endswith("  Next: no repair is needed.\n")
     kill(client, "c2", 31.0)
     result = run("explain", "/f")
     assert result.exit_code == 0
-    assert "c2 (rack r0, 127.0.0.1:7422) is dead: silent for 31s\n" in result.output
-    assert "are copied to c4 from 1m00s on, in about 29s." in result.output
+    assert "c2 (rack r0, 127.0.0.1:7422) is dead: no heartbeat for 31s\n" in result.output
+    assert "are copied to c4 after 1m00s, in about 29s." in result.output
     value = json.loads(run("explain", "--json", "/f").output)
     assert (value["state"], value["chunks"][0]["live"], value["chunks"][0]["goal"]) == ("file", 2, 3)
-    assert value["text"][-1].startswith("  Next: c2 is silent")
+    assert value["text"][-1].startswith("  Next: c2 has been unresponsive")
 
 
-def test_explain_tells_of_a_directory_which_files_are_in_danger(client: MemoryClient, run: Run) -> None:
+def test_explain_lists_unhealthy_files_of_a_directory(client: MemoryClient, run: Run) -> None:
     for number in range(12):
         client.put(io.BytesIO(b"12345"), f"/d/f{number:02}", parents=True)
     kill(client, "c1", 5.0)
     result = run("explain", "/d")
-    assert "12 chunks can be read, with fewer live replicas than wanted.\n" in result.output
-    assert "It concerns 12 files: /d/f00, /d/f01, " in result.output
+    assert "12 chunks are readable but under-replicated.\n" in result.output
+    assert "This affects 12 files: /d/f00, /d/f01, " in result.output
     assert " and others.\n" in result.output
 
 
-def test_explain_tells_of_what_was_deleted_and_of_what_never_was(client: MemoryClient, run: Run) -> None:
+def test_explain_covers_deleted_and_unknown_paths(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"12345"), "/d/f", parents=True)
     client.delete("/d", recursive=True)
     deleted = run("explain", "/d/f")
     assert deleted.exit_code == 0
-    assert "The directory /d above it was deleted" in deleted.output
-    assert "`dfs undelete /d` brings it back until" in deleted.output
+    assert "Its ancestor directory /d was deleted" in deleted.output
+    assert "`dfs undelete /d` can restore it until" in deleted.output
     never = run("explain", "/nope")
     assert never.exit_code == 3
-    assert "nothing that was deleted from there is in the trash" in never.output
+    assert "does not exist and is not in the trash" in never.output
     client.put(io.BytesIO(b"again"), "/d/f", parents=True)
     client.delete("/d/f")
     client.put(io.BytesIO(b"once more"), "/d/f")
-    assert "A file of 5 B was deleted from here" in run("explain", "/d/f").output
+    assert "A file of 5 B was deleted from this path" in run("explain", "/d/f").output
     client.down = NoQuorum("no master leads")
     assert run("explain", "/d/f").exit_code == 4
 
@@ -89,7 +89,7 @@ def test_explain_tells_of_what_was_deleted_and_of_what_never_was(client: MemoryC
 # --- admin report -------------------------------------------------------------------------------------
 
 
-def test_report_tells_of_the_cluster_and_of_each_server(client: MemoryClient, run: Run) -> None:
+def test_report_shows_cluster_and_each_server(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"12345"), "/f")
     first = healthy_status(NO_SPACE).servers[0].info.server_id
     scrub = ScrubStatus(7, 7 << 20, 1, 0.25, 1_700_000_000_000)
@@ -111,7 +111,7 @@ def test_report_tells_of_the_cluster_and_of_each_server(client: MemoryClient, ru
     assert value["chunk_servers"][1]["work"] is None
 
 
-def test_report_shows_the_dead_or_the_living_when_asked(client: MemoryClient, run: Run) -> None:
+def test_report_filters_dead_or_live_servers(client: MemoryClient, run: Run) -> None:
     kill(client, "c2", 31.0)
     assert "4 alive" not in run("admin", "report").output
     dead = run("admin", "report", "-dead").output
@@ -128,7 +128,7 @@ def test_report_shows_the_dead_or_the_living_when_asked(client: MemoryClient, ru
 
 @pytest.fixture
 def cluster_ini(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return a cluster.ini beside the default's secret; its nodes are on this machine, and never ran."""
+    """Return a cluster.ini next to the default secret, with local nodes that were never started."""
     path = tmp_path / "cluster.ini"
     path.write_bytes(DEFAULT_CONFIG.read_bytes())
     config = load_config(path)
@@ -137,7 +137,7 @@ def cluster_ini(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_doctor_names_the_cluster_that_could_not_be_started_and_why(run: Run, isolated_home: Path) -> None:
+def test_doctor_explains_why_the_cluster_did_not_start(run: Run, isolated_home: Path) -> None:
     (port,) = free_ports(1)
     path = isolated_home / ".local/share/dfs/cluster.ini"
     path.parent.mkdir(parents=True)
@@ -145,19 +145,21 @@ def test_doctor_names_the_cluster_that_could_not_be_started_and_why(run: Run, is
     with contextlib.closing(listening_socket(f"127.0.0.1:{port}", is_bulk=False)):
         result = run("doctor", "-q", connected=False)
     assert result.exit_code == 1
-    assert result.output.startswith(f"FAIL  config    {path}: no cluster is known: `dfs up` has not started the one")
+    assert result.output.startswith(
+        f"FAIL  config    {path}: no cluster is selected: `dfs up` has not started this one"
+    )
     assert f"m1 of {path} cannot listen at 127.0.0.1:{port}: another process uses it" in result.output
-    assert "do what the reason says, then `dfs up`" in result.output
+    assert "fix the problem above, then run `dfs up`" in result.output
 
 
-def test_doctor_without_any_configuration_says_how_to_get_one(run: Run) -> None:
+def test_doctor_without_configuration_suggests_dfs_up(run: Run) -> None:
     result = run("doctor", connected=False)
     assert result.exit_code == 1
     assert result.output.startswith("FAIL  config    cluster.ini: no cluster is known")
     assert result.output.endswith("do:  `dfs up`\n0 OK, 0 WARN, 1 FAIL\n")
 
 
-def test_doctor_names_the_key_of_a_wrong_configuration(cluster_ini: Path, run: Run) -> None:
+def test_doctor_names_the_invalid_config_key(cluster_ini: Path, run: Run) -> None:
     cluster_ini.write_text(cluster_ini.read_text().replace("dead_after = 10 s", "dead_after = 10"))
     result = run("doctor", connected=False)
     assert result.exit_code == 1
@@ -178,9 +180,7 @@ def test_doctor_is_useful_when_nothing_runs(cluster_ini: Path, client: MemoryCli
     assert "OK  " not in result.output
 
 
-def test_doctor_looks_at_the_rest_when_half_of_the_cluster_is_down(
-    cluster_ini: Path, client: MemoryClient, run: Run
-) -> None:
+def test_doctor_checks_a_partially_down_cluster(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
     config = load_config(cluster_ini)
     client.masters = [*client.masters[:2], ("127.0.0.1:7403", ConnectionFailed("nobody listens there"))]
     kill(client, "c4", 31.0)
@@ -198,10 +198,10 @@ def test_doctor_looks_at_the_rest_when_half_of_the_cluster_is_down(
     reply = client.cluster_status()
     servers = tuple(msgspec.structs.replace(server, mode="maintenance") for server in reply.servers)
     client.status_reply = msgspec.structs.replace(reply, servers=servers)
-    assert "FAIL  ports     c4" not in run("doctor").output, "nobody is to start what is in maintenance"
+    assert "FAIL  ports     c4" not in run("doctor").output, "a server in maintenance is not reported as down"
 
 
-def test_doctor_stops_at_a_secret_that_opens_no_door(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
+def test_doctor_stops_at_an_unusable_secret(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
     load_config(cluster_ini).secret_file.chmod(0o644)
     result = run("doctor")
     assert result.exit_code == 1
@@ -210,15 +210,15 @@ def test_doctor_stops_at_a_secret_that_opens_no_door(cluster_ini: Path, client: 
     assert client.calls == []
 
 
-def test_doctor_says_that_an_editor_has_marked_the_secret(cluster_ini: Path, run: Run) -> None:
+def test_doctor_reports_a_byte_order_mark_in_the_secret(cluster_ini: Path, run: Run) -> None:
     secret = load_config(cluster_ini).secret_file
     secret.write_bytes(codecs.BOM_UTF8 + secret.read_bytes())
     assert "WARN  secret    " in run("doctor").output
     assert "byte-order mark" in run("doctor").output
 
 
-def test_doctor_says_that_a_configuration_is_old(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
-    """The leader moved: the masters that are listed know where it is, the file does not."""
+def test_doctor_reports_an_outdated_configuration(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
+    """The leader has a new address, which the listed masters know but cluster.ini does not."""
     client.masters = [
         MasterStatus("m1", "follower", 7, 42, 42, "m4", "0.1.0", 61.0),
         MasterStatus("m2", "follower", 7, 42, 42, "m4", "0.1.0", 61.0),
@@ -231,14 +231,14 @@ def test_doctor_says_that_a_configuration_is_old(cluster_ini: Path, client: Memo
     assert "it is old" not in run("doctor").output
 
 
-def test_what_unfinished_puts_hold_is_shown(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
-    """A cluster without files can be full of it."""
+def test_space_of_unfinished_puts_is_shown(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
+    """Unfinished uploads can fill a cluster that has no files."""
     space = msgspec.structs.replace(NO_SPACE, unclaimed_count=3, unclaimed_stored_size=5 << 30)
     client.status_reply = healthy_status(space)
     assert "5.0 GiB, of unfinished puts" in run("status").output
     assert "5.0 GiB of unfinished puts" in run("doctor").output
     assert "Unfinished puts:          5.0 GiB of 3 chunks" in run("admin", "report").output
-    assert "unfinished  5.0G  3 chunks of puts" in run("df", "-h").output
+    assert "unfinished  5.0G  3 chunks of active uploads" in run("df", "-h").output
     assert json.loads(run("df", "--json").output)["unclaimed_stored_size"] == 5 << 30
     client.status_reply = None
     assert "unfinished" not in run("status").output

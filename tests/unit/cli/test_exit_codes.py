@@ -1,4 +1,4 @@
-"""Does every failure end as one line and one documented exit code, and is every verb found under its names?"""
+"""Error reporting, exit codes, command lookup and transfer workers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from click.testing import Result
 
 from dfs.cli import exit_codes, output
 from dfs.cli.group import cli
-from dfs.cli.registry import ADVICE, ALIASES, NEVER_SUGGESTED, VERBS
+from dfs.cli.registry import ADVICE, ALIASES, COMMANDS, NEVER_SUGGESTED
 from dfs.cli.transfer.runner import Stopped, Workers
 from dfs.config import DEFAULT_CONFIG
 from dfs.errors import (
@@ -70,12 +70,12 @@ def test_documented_exit_codes_are_the_ones_in_use() -> None:
     }
 
 
-def test_the_manual_tells_of_every_verb_option_alias_and_exit_code() -> None:
+def test_manual_covers_every_command_option_alias_and_exit_code() -> None:
     manual = (ROOT / "docs" / "reference" / "cli.md").read_text("utf-8")
     missing = [f"| {code} | {text} |" for code, text in exit_codes.EXIT_CODES if f"| {code} | {text} |" not in manual]
     missing += [name for name in [*ALIASES, "moveFromLocal"] if f"`{name}`" not in manual]
     context = click.Context(cli, info_name="dfs")
-    for name in VERBS:
+    for name in COMMANDS:
         start = manual.find(f"\n### {name}\n")
         section = manual[start : manual.find("\n### ", start + 1)] if start >= 0 else ""
         command = cli.get_command(context, name)
@@ -85,19 +85,21 @@ def test_the_manual_tells_of_every_verb_option_alias_and_exit_code() -> None:
     assert missing == []
 
 
-def test_an_unreachable_cluster_is_asked_once_not_for_every_operand(client: MemoryClient, run: Run) -> None:
+def test_unreachable_cluster_stops_at_the_first_operand(client: MemoryClient, run: Run) -> None:
     client.down = NoQuorum("no master leads")
     result = run("rm", "/a", "/b", "/c")
     assert result.exit_code == 4
     assert len(client.calls) == 1
 
 
-def test_different_failures_end_in_the_general_code(client: MemoryClient, run: Run) -> None:
+def test_mixed_failures_exit_with_1(client: MemoryClient, run: Run) -> None:
     client.make_directory("/d")
     assert run("rm", "/no", "/d").exit_code == 1
 
 
-def test_a_bug_is_called_a_bug(client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unexpected_exception_is_reported_as_a_bug(
+    client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def broken(path: str) -> None:
         raise KeyError("oops")
 
@@ -120,22 +122,22 @@ def test_error_lines_cannot_be_forged_by_names(client: MemoryClient, run: Run) -
     assert result.stderr == "dfs: mkdir: bad \\x1b[2J /a\\nb\n"
 
 
-def test_an_option_before_its_verb_is_sent_behind_it(run: Run) -> None:
+def test_option_before_its_command_gets_a_hint(run: Run) -> None:
     result = run("--json", "ls", "/")
     assert result.exit_code == 2
-    assert result.stderr == "dfs: --json goes after the verb; did you mean dfs ls --json?\n"
+    assert result.stderr == "dfs: --json must come after the command; did you mean dfs ls --json?\n"
     assert "--version" in run("--verison").stderr
     assert "No such option '--nope'" in run("--nope", "ls").stderr
 
 
-def test_unknown_verbs_get_a_suggestion(run: Run) -> None:
+def test_unknown_commands_get_a_suggestion(run: Run) -> None:
     result = run("mkdri", "/x")
     assert result.exit_code == 2
-    assert result.stderr == "dfs: there is no verb 'mkdri'; did you mean mkdir?\n"
+    assert result.stderr == "dfs: unknown command 'mkdri'; did you mean mkdir?\n"
     assert "copyFromLocal" in run("copyfromlocal").stderr
-    assert run("xyzzy").stderr == "dfs: there is no verb 'xyzzy'; see `dfs --help`\n"
+    assert run("xyzzy").stderr == "dfs: unknown command 'xyzzy'; see `dfs --help`\n"
     for word in ("stop", "remove", "erase"):
-        assert "did you mean" not in run(word).stderr, "nothing is near a word that is understood"
+        assert "did you mean" not in run(word).stderr, "a known word gets advice instead of a suggestion"
 
 
 def test_bad_options_are_usage_errors_that_point_to_help(run: Run) -> None:
@@ -147,7 +149,7 @@ def test_bad_options_are_usage_errors_that_point_to_help(run: Run) -> None:
     assert run("ls", "--timeout", "0").exit_code == 2
 
 
-def test_a_leading_dash_and_other_names_find_the_verb(client: MemoryClient, run: Run) -> None:
+def test_leading_dash_and_aliases_resolve_to_the_command(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"x"), "/d/f", parents=True)
     assert run("-ls", "/d").output == "f\n"
     assert run("--timeout", "5", "-ls", "/d").output == "f\n"
@@ -156,27 +158,25 @@ def test_a_leading_dash_and_other_names_find_the_verb(client: MemoryClient, run:
     assert run("rmr", "/d").exit_code == 0
 
 
-@pytest.mark.parametrize("name", [*VERBS, *ALIASES, "moveFromLocal"])
-def test_every_verb_and_alias_has_help(run: Run, name: str) -> None:
+@pytest.mark.parametrize("name", [*COMMANDS, *ALIASES, "moveFromLocal"])
+def test_every_command_and_alias_has_help(run: Run, name: str) -> None:
     result = run(name, "--help")
     assert result.exit_code == 0
     assert "Usage: dfs" in result.output
     assert run("help", name).exit_code == 0
 
 
-def test_without_arguments_all_verbs_are_listed(run: Run) -> None:
+def test_no_arguments_lists_all_commands(run: Run) -> None:
     result = run()
     assert result.exit_code == 0
-    for name, entry in VERBS.items():
+    for name, entry in COMMANDS.items():
         assert f"  {name} " in result.output
         assert entry.help[:30] in result.output
     assert run("--version").output.startswith("dfs ")
     assert run("version").output.startswith("dfs ")
 
 
-def test_interruption_ends_with_130_and_one_line(
-    client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_interrupt_exits_with_130_and_one_line(client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_arguments: object, **_options: object) -> None:
         raise KeyboardInterrupt
 
@@ -201,7 +201,7 @@ def python(*arguments: str) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run([sys.executable, *arguments], env=environ, capture_output=True, check=False, cwd="/")
 
 
-def test_a_real_process_ends_quietly_when_its_reader_leaves() -> None:
+def test_process_exits_quietly_on_a_closed_pipe() -> None:
     code = "import sys; from dfs.cli.main import main; sys.argv = ['dfs', '--help']; main()"
     process = subprocess.Popen(
         [sys.executable, "-c", code],
@@ -231,12 +231,12 @@ def test_pwd_imports_neither_network_nor_rich() -> None:
     assert result.stdout.decode().splitlines() == ["/", "[]"], result.stderr.decode()
 
 
-# --- the workers of trees ----------------------------------------------------------------------------------
+# --- transfer workers
 
 
 @pytest.fixture
 def reported() -> Iterator[list[tuple[str, BaseException]]]:
-    """Threads of other tests may come and go meanwhile."""
+    """Ignores the threads of other tests, which may start and stop concurrently."""
     before = set(threading.enumerate())
     yield []
     left = [thread.name for thread in threading.enumerate() if thread not in before]
@@ -259,7 +259,7 @@ def test_workers_do_every_task_and_report_failures(reported: list[tuple[str, Bas
     assert {label for label, _ in reported} == {f"t{number}" for number in range(0, 200, 10)}
 
 
-def test_workers_stop_at_an_error_that_all_tasks_would_meet(reported: list[tuple[str, BaseException]]) -> None:
+def test_workers_stop_on_a_fatal_error(reported: list[tuple[str, BaseException]]) -> None:
     def fail() -> None:
         raise NoQuorum("no master leads")
 
@@ -274,7 +274,7 @@ def test_workers_stop_at_an_error_that_all_tasks_would_meet(reported: list[tuple
     assert reported == []
 
 
-def test_workers_raise_a_bug_of_a_task(reported: list[tuple[str, BaseException]]) -> None:
+def test_workers_propagate_an_unexpected_exception(reported: list[tuple[str, BaseException]]) -> None:
     def submit_bug() -> None:
         with Workers(lambda label, error: reported.append((label, error)), count=2) as workers:
             workers.submit("t", lambda: next(iter(())))
@@ -286,7 +286,7 @@ def test_workers_raise_a_bug_of_a_task(reported: list[tuple[str, BaseException]]
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
-def test_workers_do_with_the_threads_that_they_get(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_continue_when_some_threads_fail_to_start(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     start, started, done = threading.Thread.start, [0], list[int]()
 
     def refused(thread: threading.Thread) -> None:
@@ -311,8 +311,8 @@ def test_workers_do_with_the_threads_that_they_get(count: int, monkeypatch: pyte
     assert sorted(done) == [*range(100)]
 
 
-def test_workers_end_when_nobody_can_be_told_of_a_failure() -> None:
-    """As when the reader of stderr has gone: no worker would be left, and who submits would wait for ever."""
+def test_workers_stop_when_failure_reporting_raises() -> None:
+    """For example, stderr is closed. Otherwise all workers would exit and `submit` would block forever."""
 
     def tell(_label: str, _error: BaseException) -> None:
         raise BrokenPipeError
@@ -372,7 +372,7 @@ def test_closed_standard_streams_are_an_error_and_never_a_traceback(
     assert done.stderr.count(b"\n") == (0 if "2>" in closed else 1)
 
 
-def test_what_the_library_logs_is_not_printed_by_programs_that_log_nothing() -> None:
+def test_library_logs_nothing_unless_logging_is_configured() -> None:
     program = "from dfs.log import get_logger; get_logger('dfs.client').warning('chunk_not_written')"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, cwd=ROOT)
     assert (done.stdout, done.stderr) == (b"", b"")
@@ -383,22 +383,22 @@ def environ(home: Path) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("group", ["admin", "snapshot", "quota", "trash"])
-def test_a_wrong_inner_verb_is_told_with_the_way_to_the_right_one(run: Run, group: str) -> None:
+def test_unknown_subcommand_points_to_help(run: Run, group: str) -> None:
     result = run(group, "xyzzy")
     assert (result.exit_code, result.stderr) == (
         2,
-        f"dfs: {group}: there is no verb 'xyzzy'; see `dfs {group} --help`\n",
+        f"dfs: {group}: unknown command 'xyzzy'; see `dfs {group} --help`\n",
     )
     assert run(group, "--frob", "xyzzy").exit_code == 2
 
 
-def test_an_inner_verb_that_comes_close_is_proposed(run: Run) -> None:
+def test_similar_subcommand_is_suggested(run: Run) -> None:
     assert run("admin", "decomission", "c1").stderr == (
-        "dfs: admin: there is no verb 'decomission'; did you mean decommission?\n"
+        "dfs: admin: unknown command 'decomission'; did you mean decommission?\n"
     )
 
 
-def test_admin_alone_shows_its_verbs_and_help_explains_each(run: Run) -> None:
+def test_admin_lists_its_subcommands_and_help_explains_each(run: Run) -> None:
     alone = run("admin")
     assert alone.exit_code == 0
     assert "\n  decommission " in alone.output
@@ -408,11 +408,11 @@ def test_admin_alone_shows_its_verbs_and_help_explains_each(run: Run) -> None:
         assert shown.exit_code == 0
         assert shown.output.startswith(f"Usage: dfs {' '.join(words)} [OPTIONS]")
     wrong = run("help", "ls", "x")
-    assert (wrong.exit_code, wrong.stderr) == (2, "dfs: help: 'ls' has no verbs of its own; see `dfs ls --help`\n")
+    assert (wrong.exit_code, wrong.stderr) == (2, "dfs: help: 'ls' has no subcommands; see `dfs ls --help`\n")
     assert run("help", "trash", "x").exit_code == 2
 
 
-def test_global_options_stand_between_outer_and_inner_verb_too(client: MemoryClient, run: Run) -> None:
+def test_global_options_may_precede_the_subcommand(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"x"), "/d/f", parents=True)
     assert run("rm", "-q", "/d/f").exit_code == 0
     for line in (
@@ -437,7 +437,7 @@ def test_global_options_stand_between_outer_and_inner_verb_too(client: MemoryCli
         ("dfs help ls x", set()),
     ],
 )
-def test_inner_verbs_are_completed(words: str, expected: set[str]) -> None:
+def test_subcommands_are_completed(words: str, expected: set[str]) -> None:
     from click.shell_completion import ShellComplete
 
     from dfs.cli.group import cli
@@ -447,8 +447,8 @@ def test_inner_verbs_are_completed(words: str, expected: set[str]) -> None:
     assert {item.value for item in found} == expected
 
 
-def test_no_suggestion_stops_or_removes_anything(run: Run) -> None:
-    """Who mistypes a verb may try what is suggested."""
+def test_destructive_commands_are_never_suggested(run: Run) -> None:
+    """A user who made a typo may run the suggestion."""
     for typed in (
         "dwn",
         "downn",
@@ -469,7 +469,7 @@ def test_no_suggestion_stops_or_removes_anything(run: Run) -> None:
     assert "did you mean" not in run("quota", "cler").stderr
 
 
-def test_words_of_other_programs_get_what_their_users_want(run: Run) -> None:
+def test_commands_of_other_tools_get_a_hint(run: Run) -> None:
     for typed, wanted in (
         ("download", "`dfs get"),
         ("upload", "`dfs put"),
@@ -482,17 +482,17 @@ def test_words_of_other_programs_get_what_their_users_want(run: Run) -> None:
         ("undelete", "`dfs trash`"),
     ):
         refused = run(typed, "x")
-        assert refused.exit_code == (3 if typed in VERBS else 2)
+        assert refused.exit_code == (3 if typed in COMMANDS else 2)
         assert wanted in refused.stderr
     assert "`dfs trash`" in run("undelete").stderr
-    assert not set(ADVICE) & {*VERBS, *ALIASES}, "a verb needs no advice"
+    assert not set(ADVICE) & {*COMMANDS, *ALIASES}, "an existing command needs no hint"
     assert "xargs -0 COMMAND" in run("find", "/", "-name", "*.tmp", "-exec").stderr
-    assert "has no -exec" in run("find", "/", "-exec", "rm", "{}", ";").stderr
-    assert "count of lines" in run("head", "-n", "-5", "/f").stderr
+    assert "-exec is not supported" in run("find", "/", "-exec", "rm", "{}", ";").stderr
+    assert "negative line counts are not supported" in run("head", "-n", "-5", "/f").stderr
     assert "\\n" not in run("completion").stderr
 
 
-def test_h_is_help_where_it_is_nothing_else(run: Run) -> None:
+def test_h_means_help_unless_the_command_defines_it(run: Run) -> None:
     assert run("-h").output.startswith("Usage: dfs [OPTIONS]")
     assert run("rm", "-h").output.startswith("Usage: dfs rm")
     assert "Usage" not in run("df", "-h").output
@@ -501,24 +501,26 @@ def test_h_is_help_where_it_is_nothing_else(run: Run) -> None:
 @pytest.mark.parametrize(
     "typed", ["hdfs://name:8020/a/b", "hdfs:///a/b", "dfs://a/b", "dfs:///a/b", "dfs:/a/b", "dfs:/a/?", "hdfs://n/a/b/"]
 )
-def test_an_address_is_understood_as_its_path(run: Run, client: MemoryClient, typed: str) -> None:
+def test_url_is_treated_as_its_path(run: Run, client: MemoryClient, typed: str) -> None:
     client.make_directory("/a/b", parents=True)
     assert run("ls", "-d", typed).stdout.rstrip("/\n") == "/a/b"
 
 
-def test_an_argument_that_is_no_text_is_named(run: Run, client: MemoryClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_utf8_argument_is_named_in_the_error(
+    run: Run, client: MemoryClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client, "cluster_status", "caf\udce9".encode)
     refused = run("df")
     assert refused.exit_code == 2
     assert "is not UTF-8" in refused.stderr
 
 
-def test_numbers_that_nothing_has_are_refused(run: Run) -> None:
+def test_out_of_range_numbers_are_refused(run: Run) -> None:
     for words in (("expunge", "9" * 25), ("quota", "set", "/", "--names", "9" * 25), ("--timeout", "nan", "ls")):
         assert run(*words).exit_code == 2, words
 
 
-def test_colours_are_for_terminals_that_want_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_colours_only_on_terminals_that_allow_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("NO_COLOR", raising=False)
     assert output.coloured("OK", "good") == "OK"

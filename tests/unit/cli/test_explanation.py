@@ -1,4 +1,4 @@
-"""Do the sentences of `dfs explain` tell where bytes are, why, and what happens next and when? By transcript."""
+"""The text of `dfs explain`, compared with expected transcripts."""
 
 # ruff: noqa: E501 - transcripts are as wide as the lines they quote
 
@@ -57,7 +57,7 @@ def verdict(known: Facts, *numbers: int, goal: int = 3) -> ChunkVerdict:
     return judge_chunk(chunk, infos, {}, racks)
 
 
-def story(known: Facts, *verdicts: ChunkVerdict, replication: int = 3) -> str:
+def explain_text(known: Facts, *verdicts: ChunkVerdict, replication: int = 3) -> str:
     status = FileStatus("/f", Kind.FILE, len(verdicts) * MIB, 0, NOW_MS - 7_200_000, 1, 1, replication, len(verdicts))
     groups = group_chunks([(number, MIB, one) for number, one in enumerate(verdicts)])
     return "\n".join(explain_file(status, groups, known))
@@ -67,184 +67,184 @@ def transcript(text: str) -> str:
     return textwrap.dedent(text).strip("\n")
 
 
-def test_a_whole_file_needs_nothing() -> None:
+def test_healthy_file_needs_no_repair() -> None:
     known = facts()
-    assert story(known, verdict(known, 1, 2, 3), verdict(known, 1, 2, 3)) == transcript("""
-        /f is a file of 2.0 MiB in 2 chunks, last changed 2h00m ago. Each chunk shall have 3 replicas (the cluster's default).
+    assert explain_text(known, verdict(known, 1, 2, 3), verdict(known, 1, 2, 3)) == transcript("""
+        /f is a file of 2.0 MiB in 2 chunks, last changed 2h00m ago. Each chunk should have 3 replicas (the cluster's default).
 
         All 2 chunks (2.0 MiB): each 3 live replicas in 2 racks
           c1 (rack r1, 10.0.0.1:7421) is alive
           c2 (rack r1, 10.0.0.2:7421) is alive
           c3 (rack r2, 10.0.0.3:7421) is alive
-          Next: nothing is to be done.
+          Next: no repair is needed.
     """)
 
 
-def test_a_silent_server_is_waited_for_until_repair_after() -> None:
+def test_repair_waits_for_repair_after() -> None:
     known = facts(server(2, "dead", 31.0))
-    assert story(known, verdict(known, 1, 3, 4), verdict(known, 1, 2, 3)) == transcript("""
-        /f is a file of 2.0 MiB in 2 chunks, last changed 2h00m ago. Each chunk shall have 3 replicas (the cluster's default).
+    assert explain_text(known, verdict(known, 1, 3, 4), verdict(known, 1, 2, 3)) == transcript("""
+        /f is a file of 2.0 MiB in 2 chunks, last changed 2h00m ago. Each chunk should have 3 replicas (the cluster's default).
 
         Chunk 0 (1.0 MiB): 3 live replicas in 2 racks
           c1 (rack r1, 10.0.0.1:7421) is alive
           c3 (rack r2, 10.0.0.3:7421) is alive
           c4 (rack r2, 10.0.0.4:7421) is alive
-          Next: nothing is to be done.
+          Next: no repair is needed.
 
         Chunk 1 (1.0 MiB): 2 of 3 replicas can be read
           c1 (rack r1, 10.0.0.1:7421) is alive
-          c2 (rack r1, 10.0.0.2:7421) is dead: silent for 31s
+          c2 (rack r1, 10.0.0.2:7421) is dead: no heartbeat for 31s
           c3 (rack r2, 10.0.0.3:7421) is alive
-          Next: c2 is silent for 31s; its replicas are copied to c4 from 1m00s on, in about 29s. When it comes back before, its replica counts again at once.
+          Next: c2 has been unresponsive for 31s; its replicas are copied to c4 after 1m00s, in about 29s. If it returns before then, its replica counts again immediately.
     """)
 
 
 NEXT = {
-    "given up": (
+    "repair_after elapsed": (
         (server(2, "dead", 95.0),),
         (1, 2, 3),
-        "c2 is silent for 1m35s, longer than 1m00s (repair_after): its replica is copied to c4, in its turn.",
+        "c2 has been unresponsive for 1m35s, longer than 1m00s (repair_after): its replica is queued for copying to c4.",
     ),
     "one left": (
         (server(2, "dead", 12.0), server(3, "dead", 12.0)),
         (1, 2, 3),
-        "one live replica is left, so 2 copies are made at once, before all others, to c4.",
+        "only one live replica is left, so 2 replicas are created immediately, with top priority, on c4.",
     ),
-    "nobody left to copy to": (
+    "enough live replicas": (
         (server(2, "dead", 95.0),),
         (1, 2, 3, 4),
-        "nothing is to be done.",
+        "no repair is needed.",
     ),
     "no server has room": (
         (server(2, "dead", 95.0), server(4, free=0)),
         (1, 2, 3),
-        "nothing can be done: 3 servers are alive, and none of them without it has room. Bring c2 back, or add a chunk server: then 1 copy is made.",
+        "repair is blocked: 3 servers are alive, and each already has a replica or is out of space. Bring c2 back, or add a chunk server; then 1 replica is created.",
     ),
     "written with fewer": (
         (),
         (1, 3),
-        "1 copy is made to c2 or c4, in its turn.",
+        "1 replica is queued for copying to c2 or c4.",
     ),
     "one rack": (
         (),
         (1, 2),
-        "1 copy is made to c3 or c4, in its turn.",
+        "1 replica is queued for copying to c3 or c4.",
     ),
     "too many": (
         (),
         (1, 2, 3, 4),
-        "1 replica more than wanted; what is too much is removed, from the fullest server first.",
+        "1 replica in excess will be removed, from the fullest server first.",
     ),
 }
 
 
 @pytest.mark.parametrize("case", NEXT)
-def test_what_happens_next(case: str) -> None:
+def test_next_repair_step(case: str) -> None:
     changed, numbers, expected = NEXT[case]
     known = facts(*changed)
-    assert story(known, verdict(known, *numbers)).splitlines()[-1] == f"  Next: {expected}"
+    assert explain_text(known, verdict(known, *numbers)).splitlines()[-1] == f"  Next: {expected}"
 
 
-def test_bytes_without_a_live_replica_wait_for_their_servers() -> None:
+def test_missing_chunk_waits_for_its_servers() -> None:
     known = facts(server(1, "dead", 95.0), server(2, "dead", -1.0))
-    text = story(known, verdict(known, 1, 2))
+    text = explain_text(known, verdict(known, 1, 2))
     assert "Chunk 0 (1.0 MiB): NO live replica of 3" in text
-    assert "c1 (rack r1, 10.0.0.1:7421) is dead: silent for 1m35s" in text
-    assert "c2 (rack r1, 10.0.0.2:7421) is dead: this leader, 7.0s in office, has not heard it yet" in text
-    assert "cannot be read until c1 or c2 comes back: nobody else has them" in text
-    assert "these bytes are lost, unless a server that has them comes back" in story(known, verdict(known))
+    assert "c1 (rack r1, 10.0.0.1:7421) is dead: no heartbeat for 1m35s" in text
+    assert "c2 (rack r1, 10.0.0.2:7421) is dead: no heartbeat since the leader was elected 7.0s ago" in text
+    assert "cannot be read or replicated until c1 or c2 comes back: no other server has it" in text
+    assert "this data is lost, unless a server that has a replica comes back" in explain_text(known, verdict(known))
 
 
-def test_replicas_in_one_rack_are_told_and_moved_last() -> None:
+def test_misplaced_replicas_are_reported_and_moved_last() -> None:
     known = facts()
-    text = story(known, verdict(known, 1, 2, goal=2), replication=2)
+    text = explain_text(known, verdict(known, 1, 2, goal=2), replication=2)
     assert "(set for this file)" in text
     assert text.endswith(
-        "Next: all replicas are in rack r1, though there are others: one is moved to another rack when nothing more"
-        " urgent is left and a server there has room."
+        "Next: all replicas are in rack r1; one replica moves to another rack once urgent repairs"
+        " are done and a server there has space."
     )
 
 
-def test_a_shared_chunk_follows_the_higher_wish() -> None:
+def test_shared_chunk_uses_the_higher_replication() -> None:
     known = facts()
-    assert "Another file shares it and wants 3 replicas, this one 2: the higher one counts." in story(
+    assert "It is shared with a file with replication 3, which overrides this file's 2." in explain_text(
         known, verdict(known, 1, 2, 3), replication=2
     )
 
 
-def test_a_server_in_maintenance_is_waited_for_whatever_its_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_maintenance_defers_repair_beyond_repair_after(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.cli.output.local_time", lambda time_ms: f"@{time_ms}")
     away = msgspec.structs.replace(server(2, "dead", 95.0), mode="maintenance", mode_until_ms=7)
-    text = story(known := facts(away), verdict(known, 1, 2, 3))
-    assert "c2 (rack r1, 10.0.0.2:7421) is dead: silent for 1m35s, in maintenance until @7\n" in text
+    text = explain_text(known := facts(away), verdict(known, 1, 2, 3))
+    assert "c2 (rack r1, 10.0.0.2:7421) is dead: no heartbeat for 1m35s, in maintenance until @7\n" in text
     assert text.endswith(
-        "Next: c2 is in maintenance until @7: until then its replica counts, though it is silent, and is not copied."
+        "Next: c2 is in maintenance until @7: until then, its replica still counts and is not re-replicated."
     )
 
 
-def test_what_is_on_a_server_that_is_drained_is_copied_away_and_repair_tells_how_far_it_is() -> None:
+def test_draining_server_shows_repair_progress() -> None:
     leaving = msgspec.structs.replace(server(2), mode="draining", left_count=12)
     healing = HealingStatus((0, 0, 12), 12 * MIB, copying_count=3, rate=2 * MIB, eta_s=6.0, is_surveyed=True)
     known = facts(leaving, healing=healing)
-    lines = story(known, verdict(known, 1, 2, 3)).splitlines()
+    lines = explain_text(known, verdict(known, 1, 2, 3)).splitlines()
     assert lines[-4] == "  c2 (rack r1, 10.0.0.2:7421) is alive, being drained (12 chunks left)"
     assert lines[-2:] == [
-        "  Next: c2 is being drained: what is there is copied to another server, and counts until then.",
-        "  Repair: 12 chunks of the cluster wait for copies (12.0 MiB), 3 under way at 2.0 MiB/s, done in about 6.0s.",
+        "  Next: c2 is being drained: the replica stays in use until it has been copied to another server.",
+        "  Repair: 12 chunks in the cluster are waiting for replication (12.0 MiB), 3 in progress at 2.0 MiB/s, done in about 6.0s.",
     ]
-    short = story(known, verdict(known, 1, 3))
-    assert "to c4, in its turn." in short, "a server that is drained takes nothing"
+    short = explain_text(known, verdict(known, 1, 3))
+    assert "queued for copying to c4." in short, "a draining server receives no replicas"
 
 
-def test_an_empty_file_has_nothing_to_keep() -> None:
-    assert story(facts()) == "/f is an empty file: it has no bytes, so there is nothing to keep."
+def test_empty_file_has_no_chunks() -> None:
+    assert explain_text(facts()) == "/f is an empty file, so it has no chunks."
 
 
-def test_a_long_file_is_told_in_few_lines() -> None:
+def test_large_file_is_summarized_in_few_lines() -> None:
     known = facts(server(4, "dead", 20.0))
     many = [verdict(known, 1, 2, 3) if number % 2 else verdict(known, 1, 3, 4) for number in range(40)]
-    text = story(known, *many)
+    text = explain_text(known, *many)
     assert "Chunks 0, 2, 4, 6, 8, 10, 12, 14, … (20.0 MiB): each 2 of 3 replicas can be read" in text
     assert len(text.splitlines()) == 13
 
 
-def test_a_directory_is_summed_up_with_the_files_in_danger() -> None:
+def test_directory_summary_lists_unhealthy_files() -> None:
     known = facts(server(2, "dead", 31.0))
     totals = Totals(file_count=10, directory_count=2, size=5 * MIB, chunk_count=12, bad_files=2)
     totals.problems[Problem.UNDER_REPLICATED] = 3
     status = FileStatus("/d", Kind.DIRECTORY, 5 * MIB, 0, NOW_MS, 1, 1, 0, 0, 10, 2)
     assert "\n".join(explain_directory(status, totals, ["/d/a", "/d/b"], known)) == transcript("""
         /d is a directory with 10 files (5.0 MiB) in 12 chunks.
-        3 chunks can be read, with fewer live replicas than wanted.
-        It concerns 2 files: /d/a, /d/b.
-        Chunk server c2 (rack r1) is dead: silent for 31s.
-        `dfs explain FILE` tells what happens to one of them, `dfs fsck` lists all.
+        3 chunks are readable but under-replicated.
+        This affects 2 files: /d/a, /d/b.
+        Chunk server c2 (rack r1) is dead: no heartbeat for 31s.
+        `dfs explain FILE` gives details for one file; `dfs fsck` lists all affected files.
     """)
     whole = explain_directory(status, Totals(file_count=10, size=5, chunk_count=12), [], known)
-    assert whole[-1] == "Every chunk has all its replicas on live servers: nothing is to be done."
+    assert whole[-1] == "Every chunk has all its replicas on live servers: no repair is needed."
 
 
-def test_what_was_deleted_can_be_brought_back_until_a_time_that_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleted_path_shows_the_undelete_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.cli.output.local_time", lambda time_ms: f"@{(time_ms - NOW_MS) // 1000}")
     entry = TrashEntry(1, "/d", Kind.DIRECTORY, 3 * MIB, NOW_MS - 7_200_000, NOW_MS + 200_000_000)
     assert "\n".join(explain_absent("/d", [entry], facts())) == transcript("""
         /d does not exist.
-        A directory of 3.0 MiB was deleted from here 2h00m ago (@-7200).
-        Next: `dfs undelete /d` brings it back until @200000, for another 2d07h. Then its chunks are released, and the space is free 10m00s (garbage_grace) later.
+        A directory of 3.0 MiB was deleted from this path 2h00m ago (@-7200).
+        Next: `dfs undelete /d` can restore it until @200000, for another 2d07h. Then its chunks are released, and the space is freed 10m00s (garbage_grace) later.
     """)
     below = explain_absent("/d/x", [entry], facts())
-    assert below[1] == "The directory /d above it was deleted, with whatever was in it, 2h00m ago (@-7200)."
+    assert below[1] == "Its ancestor directory /d was deleted with all its contents 2h00m ago (@-7200)."
     late = TrashEntry(1, "/d", Kind.FILE, 1, NOW_MS - 10, NOW_MS - 5)
-    assert explain_absent("/d", [late], facts())[-1] == "Next: its time is over; it is released at any moment."
+    assert explain_absent("/d", [late], facts())[-1] == "Next: the trash entry has expired and is about to be purged."
 
 
-def test_what_was_never_there_is_told_from_what_is_in_the_trash() -> None:
+def test_unknown_path_is_distinguished_from_trashed_path() -> None:
     first, second = explain_absent("/d", [], facts())
-    assert first == "/d does not exist, and nothing that was deleted from there is in the trash."
-    assert "leave the disks 10m00s later" in second
+    assert first == "/d does not exist and is not in the trash."
+    assert "deleted from disk 10m00s after their release" in second
 
 
-def test_holes_are_no_chunks() -> None:
+def test_holes_are_not_counted_as_chunks() -> None:
     known = facts()
     status = FileStatus("/f", Kind.FILE, 9 * MIB, 0, NOW_MS - 7_200_000, 1, 1, 3, 4)
     whole = verdict(known, 1, 2, 3)
@@ -254,9 +254,9 @@ def test_holes_are_no_chunks() -> None:
     assert explain_file(status, [], known)[0].startswith("/f is a file of 9.0 MiB in 0 chunks and 4 holes, ")
 
 
-def test_a_terminal_gets_sentences_broken_between_words_and_commands_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_terminal_output_wraps_sentences_but_not_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     text = "OK    disk  m1: the disk of /srv/dfs-data has 67.8 GiB of 252.0 GiB free"
-    assert output.sentence(text, 12) == text, "programs read a line"
+    assert output.sentence(text, 12) == text, "piped output is not wrapped"
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "40")
     assert output.sentence(text, 12).splitlines() == [
@@ -264,5 +264,5 @@ def test_a_terminal_gets_sentences_broken_between_words_and_commands_whole(monke
         "            /srv/dfs-data has 67.8 GiB",
         "            of 252.0 GiB free",
     ]
-    command = "Next: `dfs undelete /a/long/path` brings it back until 2026-12-24"
+    command = "Next: `dfs undelete /a/long/path` can restore it until 2026-12-24"
     assert output.sentence(command, 2) == command

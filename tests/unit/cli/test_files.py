@@ -1,4 +1,4 @@
-"""Do the verbs that change and describe names do what their Unix namesakes lead people to expect?"""
+"""The commands that change and describe files behave like their Unix counterparts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def content(client: MemoryClient, path: str) -> bytes:
     return b"".join(client.read(path))
 
 
-def test_mkdir_makes_parents_only_when_told(client: MemoryClient, run: Run) -> None:
+def test_mkdir_creates_parents_only_with_p(client: MemoryClient, run: Run) -> None:
     refused = run("mkdir", "/a/b")
     assert (refused.exit_code, client.exists("/a")) == (3, False)
     assert run("mkdir", "-pv", "/a/b").output == "made /a/b\n"
@@ -46,7 +46,7 @@ def test_rmdir_removes_only_empty_directories(client: MemoryClient, run: Run) ->
     assert not client.exists("/a")
 
 
-def test_rm_says_until_when_the_trash_keeps_a_file(client: MemoryClient, run: Run) -> None:
+def test_rm_prints_the_trash_expiry(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"12345"), "/f")
     result = run("rm", "/f")
     assert result.exit_code == 0
@@ -58,7 +58,7 @@ def test_rm_says_until_when_the_trash_keeps_a_file(client: MemoryClient, run: Ru
     client.put(io.BytesIO(b"12345"), "/g")
     assert run("rm", "-skipTrash", "/g").output == "removed /g: 5 B released\n", "the removal itself has succeeded"
     client.inspection.failure = None
-    assert run("rm", "-skipTrash", "/f").output == "removed /f: 5 B released, off the disks in about 10m00s\n"
+    assert run("rm", "-skipTrash", "/f").output == "removed /f: 5 B released, space is freed in about 10m00s\n"
     assert run("undelete", "/f").exit_code == 3
 
 
@@ -71,7 +71,7 @@ def test_rm_of_a_directory_needs_the_recursive_option(client: MemoryClient, run:
     assert not client.exists("/d")
 
 
-def test_rm_force_is_silent_about_what_does_not_exist(client: MemoryClient, run: Run) -> None:
+def test_rm_force_ignores_missing_paths(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"1"), "/f")
     assert run("rm", "/no").exit_code == 3
     result = run("rm", "-f", "-q", "/no", "/f")
@@ -117,9 +117,7 @@ def test_cp_and_mv_go_into_an_existing_directory(client: MemoryClient, run: Run)
 
 
 @pytest.mark.parametrize("words", [("cp", "/a"), ("mv", "/a"), ("ln", "-s", "/a"), ("touch",)])
-def test_a_name_with_a_slash_behind_it_is_never_given_to_a_file(
-    client: MemoryClient, run: Run, words: tuple[str, ...]
-) -> None:
+def test_trailing_slash_never_names_a_file(client: MemoryClient, run: Run, words: tuple[str, ...]) -> None:
     client.put(io.BytesIO(b"1"), "/a")
     client.make_directory("/d")
     assert run(*words, "/new/").exit_code != 0
@@ -128,21 +126,21 @@ def test_a_name_with_a_slash_behind_it_is_never_given_to_a_file(
     assert run("touch", "/moved/").exit_code == 0
 
 
-def test_an_exact_target_is_a_name_whatever_is_there_and_takes_one_source(
+def test_no_target_directory_takes_one_source_and_skips_stat(
     client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("/a1", "/a2"):
         client.put(io.BytesIO(b"1"), name)
     refused = run("mv", "-T", "/a*", "/b")
     assert refused.exit_code == 2, "the second would replace the first"
-    assert "with -T give one source and one target" in refused.stderr
-    monkeypatch.setattr(client, "stat", None)  # nobody has to look at the target
+    assert "-T requires exactly one source and one target" in refused.stderr
+    monkeypatch.setattr(client, "stat", None)  # -T must not stat the target
     assert run("cp", "-T", "/a1", "/b").exit_code == 0
     assert run("mv", "-T", "/a1", "/b").exit_code == 0
     assert sorted(client.nodes) == ["/", "/a2", "/b"]
 
 
-def test_mv_replaces_a_file_unless_told_not_to(client: MemoryClient, run: Run) -> None:
+def test_mv_replaces_a_file_unless_no_clobber(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"1"), "/a")
     client.put(io.BytesIO(b"2"), "/b")
     assert run("mv", "-n", "/a", "/b").exit_code == 0
@@ -168,7 +166,7 @@ def test_touch_makes_files_and_sets_times(client: MemoryClient, run: Run) -> Non
     assert run("touch", "-d", "yesterday-ish", "/new").exit_code == 2
 
 
-def test_setrep_tells_how_many_files_changed(client: MemoryClient, run: Run) -> None:
+def test_setrep_reports_the_number_of_changed_files(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"1"), "/d/a", parents=True)
     client.put(io.BytesIO(b"1"), "/d/b")
     assert run("setrep", "-R", "2", "/d").output == "/d: 2 files set to replication 2\n"
@@ -191,7 +189,7 @@ def test_setrep_waits_for_the_replicas(client: MemoryClient, run: Run, monkeypat
     assert len(pauses) == 2
 
 
-def test_setrep_waits_for_no_copies_of_what_the_masters_keep(
+def test_setrep_does_not_wait_for_inline_chunks(
     client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(io.BytesIO(b"x"), "/f")
@@ -217,7 +215,7 @@ def test_setrep_waits_for_no_copies_of_what_the_masters_keep(
         ("-z", "/d", 1),
     ],
 )
-def test_the_verb_test_answers_by_exit_code(client: MemoryClient, run: Run, option: str, path: str, code: int) -> None:
+def test_test_command_answers_by_exit_code(client: MemoryClient, run: Run, option: str, path: str, code: int) -> None:
     client.put(io.BytesIO(b"1"), "/f")
     client.touch("/empty")
     client.make_directory("/d")
@@ -225,7 +223,7 @@ def test_the_verb_test_answers_by_exit_code(client: MemoryClient, run: Run, opti
     assert (result.exit_code, result.output) == (code, "")
 
 
-def test_the_verb_test_never_says_no_when_it_could_not_ask(client: MemoryClient, run: Run) -> None:
+def test_test_command_distinguishes_errors_from_false(client: MemoryClient, run: Run) -> None:
     client.down = NoQuorum("no master leads")
     result = run("test", "-e", "/f")
     assert result.exit_code == 4
@@ -267,7 +265,7 @@ def test_df_shows_disks_and_what_fills_them(client: MemoryClient, run: Run) -> N
     assert (value["capacity"], value["live_size"], value["chunk_stored_size"]) == (40 << 30, 1000, 3000)
 
 
-def test_df_counts_a_disk_once_that_several_servers_use(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_df_counts_a_shared_disk_once(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     status = client.cluster_status()
     disk = DiskReport(str(tmp_path), 10 << 30, 6 << 30, 12, "ok")
     away = structs.replace(status.servers[3].info, address="10.0.0.1:7424")
@@ -300,29 +298,29 @@ def test_trash_is_listed_restored_by_id_and_emptied(client: MemoryClient, run: R
     assert run("trash", "ls", "/e").output == "nothing from /e is in the trash\n"
     assert run("undelete", "--id", "1", "/d/f").exit_code == 0
     assert content(client, "/d/f") == b"first"
-    assert run("expunge").output == "released 1 trash entry, 7 B, off the disks in about 10m00s\n"
+    assert run("expunge").output == "released 1 trash entry, 7 B, space is freed in about 10m00s\n"
     assert run("trash", "ls").output == "the trash is empty\n"
     missing = run("trash", "empty", "77")
     assert missing.exit_code == 3
     assert missing.stderr.startswith("dfs: trash empty: the trash has no entry 77")
 
 
-def test_what_was_deleted_with_its_directory_is_found_in_the_trash(client: MemoryClient, run: Run) -> None:
+def test_file_deleted_with_its_directory_is_found_in_the_trash(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"1"), "/my docs/f", parents=True)
     run("rm", "-r", "/my docs")
     assert "/my docs" in run("trash", "ls", "/my docs/f").output
-    assert "`dfs undelete '/my docs'` brings back the directory" in run("undelete", "/my docs/f").stderr
+    assert "`dfs undelete '/my docs'` restores the directory" in run("undelete", "/my docs/f").stderr
     assert "`dfs trash` lists" in run("undelete", "/other").stderr
 
 
-def test_cp_mv_and_rm_ask_and_tell_when_told_to(client: MemoryClient, run: Run) -> None:
+def test_cp_mv_and_rm_support_interactive_and_verbose(client: MemoryClient, run: Run) -> None:
     for name in "abc":
         client.put(io.BytesIO(name.encode()), f"/{name}")
     assert run("cp", "-i", "-p", "/a", "/b", stdin=b"n\n").exit_code == 0
     assert content(client, "/b") == b"b"
     assert run("cp", "-iv", "/a", "/b", stdin=b"y\n").stdout == "/a -> /b\n"
     assert content(client, "/b") == b"a"
-    assert run("mv", "-i", "/c", "/b").exit_code == 0, "the end of stdin is a no"
+    assert run("mv", "-i", "/c", "/b").exit_code == 0, "end of input means no"
     assert client.exists("/c")
     assert run("mv", "-v", "/c", "/d").stdout == "/c -> /d\n"
     asked = run("rm", "-iv", "/a", "/b", stdin=b"y\nn\n")
@@ -330,13 +328,13 @@ def test_cp_mv_and_rm_ask_and_tell_when_told_to(client: MemoryClient, run: Run) 
     assert (client.exists("/a"), client.exists("/b")) == (False, True)
 
 
-def test_cp_of_a_local_file_says_how_it_is_stored(run: Run, tmp_path: Path) -> None:
+def test_cp_of_a_local_file_suggests_put(run: Run, tmp_path: Path) -> None:
     (tmp_path / "here.txt").write_text("1")
-    assert "stored with `dfs put`" in run("cp", "here.txt", "/x").stderr
+    assert "use `dfs put`" in run("cp", "here.txt", "/x").stderr
     assert "dfs put" not in run("cp", "nowhere.txt", "/x").stderr
 
 
-def test_du_goes_down_as_far_as_it_is_told(client: MemoryClient, run: Run) -> None:
+def test_du_honours_max_depth(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"12"), "/d/a/f", parents=True)
     client.put(io.BytesIO(b"345"), "/e", parents=True)
 
@@ -352,7 +350,7 @@ def test_du_goes_down_as_far_as_it_is_told(client: MemoryClient, run: Run) -> No
 @pytest.mark.parametrize(
     "words", ["seal /log --discard", "seal --give-up /log", "tail --give-up /log", "tail --discard /log"]
 )
-def test_an_open_tail_is_sealed_or_discarded_by_both_names(
+def test_open_tail_is_sealed_or_discarded_under_both_command_names(
     client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch, words: str
 ) -> None:
     asked: list[tuple[str, dict[str, bool]]] = []
@@ -363,11 +361,11 @@ def test_an_open_tail_is_sealed_or_discarded_by_both_names(
 
     monkeypatch.setattr(client, "servers", SimpleNamespace(end_tail=end_tail), raising=False)
     result = run("admin", *words.split())
-    assert result.output.startswith("/log: gave up an unknown number of bytes that were appended on c1, c2;")
+    assert result.output.startswith("/log: discarded an unknown number of bytes appended on c1, c2;")
     assert asked == [("/log", {"gives_up": True, "is_forced": False})]
 
 
-def test_the_older_name_of_seal_is_not_listed(run: Run) -> None:
+def test_alias_of_seal_is_not_listed(run: Run) -> None:
     listing = run("admin", "--help").output
     assert "  seal " in listing
     assert "  tail " not in listing

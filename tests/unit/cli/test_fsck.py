@@ -1,4 +1,4 @@
-"""Does fsck tell healthy from not, name what is wrong, and end as documented?"""
+"""Chunk verdicts, output and exit codes of `fsck`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def filled(client: MemoryClient) -> MemoryClient:
 
 
 def kill(client: MemoryClient, *names: str) -> None:
-    """Let servers be dead in the leader's view."""
+    """Mark servers as dead in the leader's view."""
     status = healthy_status(NO_SPACE)
     servers = tuple(
         msgspec.structs.replace(
@@ -74,7 +74,7 @@ HANDLE = ChunkHandle(bytes(16))
     ],
 )
 def test_verdict_on_a_chunk(replicas: str, words: str) -> None:
-    """`!` dead, `x` corrupt, `-` absent, `?` could not be asked."""
+    """Replica states: `!` dead, `x` corrupt, `-` absent, `?` unreachable."""
     servers: list[ServerInfo] = []
     findings: Findings = {}
     for text in replicas.split():
@@ -89,14 +89,14 @@ def test_verdict_on_a_chunk(replicas: str, words: str) -> None:
     assert verdict.words() == words
 
 
-def test_one_rack_is_no_misplacement_when_there_is_only_one() -> None:
+def test_single_rack_cluster_has_no_misplaced_chunks() -> None:
     servers = [server(1, "r1"), server(2, "r1")]
     chunk = SurveyedChunk(HANDLE, 10, 7, 2, (0, 1))
     assert judge_chunk(chunk, servers, {}, frozenset({"r1"})).problems == ()
     assert judge_chunk(chunk, servers, {}, frozenset({"r1", "r2"})).problems == (Problem.MISPLACED,)
 
 
-def test_only_what_is_misplaced_leaves_a_tree_healthy() -> None:
+def test_misplaced_chunks_leave_a_tree_healthy() -> None:
     totals = Totals()
     assert totals.is_healthy
     totals.problems[Problem.MISPLACED] = 3
@@ -107,10 +107,10 @@ def test_only_what_is_misplaced_leaves_a_tree_healthy() -> None:
         assert one.is_readable is (problem is not Problem.MISSING)
 
 
-# --- the verb -----------------------------------------------------------------------------------------
+# --- the command
 
 
-def test_a_healthy_tree_is_summed_up_and_ends_with_0(filled: MemoryClient, run: Run) -> None:
+def test_healthy_tree_prints_summary_and_exits_with_0(filled: MemoryClient, run: Run) -> None:
     result = run("fsck")
     assert result.exit_code == 0
     assert result.output == (
@@ -129,7 +129,7 @@ def test_a_healthy_tree_is_summed_up_and_ends_with_0(filled: MemoryClient, run: 
     )
 
 
-def test_a_dead_server_makes_it_under_replicated_and_ends_with_1(filled: MemoryClient, run: Run) -> None:
+def test_dead_server_causes_under_replication_and_exit_1(filled: MemoryClient, run: Run) -> None:
     kill(filled, "c2")
     result = run("fsck", "/d")
     assert result.exit_code == 1
@@ -142,7 +142,7 @@ def test_a_dead_server_makes_it_under_replicated_and_ends_with_1(filled: MemoryC
     assert lines[-1] == "/d is NOT healthy"
 
 
-def test_bytes_that_nobody_has_end_with_7(filled: MemoryClient, run: Run) -> None:
+def test_missing_chunk_exits_with_7(filled: MemoryClient, run: Run) -> None:
     kill(filled, "c1", "c2", "c3")
     result = run("fsck", "/e")
     assert result.exit_code == 7
@@ -150,7 +150,7 @@ def test_bytes_that_nobody_has_end_with_7(filled: MemoryClient, run: Run) -> Non
     assert result.output.endswith("/e is NOT healthy: bytes cannot be read\n")
 
 
-def test_files_blocks_and_locations_are_told_as_hdfs_users_ask_for_them(filled: MemoryClient, run: Run) -> None:
+def test_hdfs_style_files_blocks_and_locations_options(filled: MemoryClient, run: Run) -> None:
     result = run("fsck", "/d", "-files", "-blocks", "-locations")
     assert result.exit_code == 0
     assert result.output.startswith(
@@ -163,7 +163,7 @@ def test_files_blocks_and_locations_are_told_as_hdfs_users_ask_for_them(filled: 
     assert "/d/b 40 bytes, replication 3, 1 chunk: OK\n" in plain.output
 
 
-def test_verify_asks_for_every_replica_and_names_the_corrupt_one(filled: MemoryClient, run: Run) -> None:
+def test_verify_checks_every_replica_and_names_the_corrupt_one(filled: MemoryClient, run: Run) -> None:
     filled.inspection.found = {("/e", "c1"): Finding.CORRUPT, ("/e", "c2"): Finding.UNASKED}
     result = run("fsck", "--verify")
     assert result.exit_code == 1
@@ -183,7 +183,7 @@ def test_json_is_one_document_with_every_page_in_it(filled: MemoryClient, run: R
     assert [file["path"] for file in whole["files"]] == ["/d/a", "/d/b", "/d/none", "/e"]
 
 
-def test_json_of_a_walk_that_broke_off_says_that_it_is_not_whole(filled: MemoryClient, run: Run) -> None:
+def test_json_of_an_interrupted_check_is_marked_incomplete(filled: MemoryClient, run: Run) -> None:
     filled.inspection.broken = NoQuorum("no master leads")
     result = run("fsck", "--json", "--files")
     assert result.exit_code == 4
@@ -191,6 +191,6 @@ def test_json_of_a_walk_that_broke_off_says_that_it_is_not_whole(filled: MemoryC
     assert (len(value["files"]), value["summary"]) == (2, None)
 
 
-def test_a_path_that_does_not_exist_ends_with_3(filled: MemoryClient, run: Run) -> None:
+def test_missing_path_exits_with_3(filled: MemoryClient, run: Run) -> None:
     assert run("fsck", "/nope").exit_code == 3
     assert run("fsck", "/d/[ab]").exit_code == 1

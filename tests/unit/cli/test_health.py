@@ -1,4 +1,4 @@
-"""Does `status` say what an operator must know: whose clock is off, who is behind, what one death would lose?"""
+"""`status` reports clock skew, unfinished upgrades, replicas at risk and daemons that exited."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LAST_WORDS = {"m2": "it ended: cluster.ini lacks master m3", "m3": "its log says
 
 
 def change_masters(client: MemoryClient, **changes: Any) -> None:
-    """Set fields of all masters; a tuple has one value for each."""
+    """Set fields on all masters; a tuple gives one value per master."""
     client.masters = [
         msgspec.structs.replace(
             cast(MasterStatus, master),
@@ -56,7 +56,7 @@ def set_clocks(client: MemoryClient, *ahead_s: float) -> None:
 # --- clocks -------------------------------------------------------------------------------------------
 
 
-def test_clocks_that_agree_are_not_worth_a_word(client: MemoryClient, run: Run) -> None:
+def test_synchronized_clocks_are_not_mentioned(client: MemoryClient, run: Run) -> None:
     set_clocks(client, 0.5, -0.5, 0)
     assert run("status").output.startswith("healthy\n")
     assert json.loads(run("status", "--json").output)["notes"] == []
@@ -69,14 +69,14 @@ def test_a_master_whose_clock_is_hours_off_is_named(client: MemoryClient, run: R
     assert result.output.startswith("degraded: the clock of master m2 is 2h00m behind\n")
 
 
-def test_some_seconds_are_a_note_and_no_alarm(client: MemoryClient, run: Run) -> None:
+def test_small_clock_skew_is_only_a_note(client: MemoryClient, run: Run) -> None:
     set_clocks(client, 0, 0, 20)
     result = run("status")
     assert result.exit_code == 0
-    assert "clocks: the clock of master m3 is 20s ahead; is NTP at work?\n" in result.output
+    assert "clocks: the clock of master m3 is 20s ahead; is NTP running?\n" in result.output
 
 
-def test_the_clock_of_this_machine_is_no_fault_of_the_cluster(client: MemoryClient, run: Run) -> None:
+def test_client_clock_skew_does_not_degrade_the_cluster(client: MemoryClient, run: Run) -> None:
     set_clocks(client, 3600, 3600, 3600)
     result = run("status")
     assert result.exit_code == 0
@@ -90,7 +90,7 @@ def test_the_clock_of_this_machine_is_no_fault_of_the_cluster(client: MemoryClie
         (dict.fromkeys(("c1", "c2", "c3", "c4"), -7_200_000), "the cluster's time is 2h00m ahead"),
     ],
 )
-def test_clocks_of_chunk_servers_are_judged_by_the_majority(
+def test_chunk_server_clocks_are_compared_with_the_majority(
     client: MemoryClient, run: Run, ahead_ms: dict[str, int], words: str
 ) -> None:
     change_cluster(
@@ -104,7 +104,7 @@ def test_clocks_of_chunk_servers_are_judged_by_the_majority(
 # --- upgrades -----------------------------------------------------------------------------------------
 
 
-def test_an_upgrade_that_is_not_finished_is_a_note(client: MemoryClient, run: Run) -> None:
+def test_unfinished_upgrade_is_a_note(client: MemoryClient, run: Run) -> None:
     def upgraded(server: ServerStatus) -> ServerStatus:
         return msgspec.structs.replace(server, level=2)
 
@@ -112,7 +112,7 @@ def test_an_upgrade_that_is_not_finished_is_a_note(client: MemoryClient, run: Ru
     change_cluster(client, lambda server: server if server.info.name == "c3" else upgraded(server))
     result = run("status")
     assert result.exit_code == 0
-    assert "upgrade: chunk server c3, master m2 run an older program; upgrade them, too\n" in result.output
+    assert "upgrade: chunk server c3, master m2 run an older version; upgrade every node\n" in result.output
     change_masters(client, level=2)
     change_cluster(client, upgraded)
     assert "upgrade: not finished: run `dfs admin finish-upgrade`\n" in run("status").output
@@ -120,14 +120,14 @@ def test_an_upgrade_that_is_not_finished_is_a_note(client: MemoryClient, run: Ru
     assert "upgrade" not in run("status").output
 
 
-def test_chunk_servers_are_not_called_old_by_a_leader_that_does_not_know(client: MemoryClient, run: Run) -> None:
-    """A master of the first release passes no level on."""
+def test_chunk_servers_are_not_called_old_by_an_old_leader(client: MemoryClient, run: Run) -> None:
+    """A format 1 master does not forward the feature levels of chunk servers."""
     change_masters(client, level=(1, 2, 2))
     change_cluster(client, lambda server: msgspec.structs.replace(server, level=1))
-    assert "upgrade: master m1 runs an older program; upgrade them, too\n" in run("status").output
+    assert "upgrade: master m1 runs an older version; upgrade every node\n" in run("status").output
 
 
-def test_a_new_cluster_is_up_when_it_has_its_level(client: MemoryClient) -> None:
+def test_new_cluster_is_up_once_its_feature_level_is_set(client: MemoryClient) -> None:
     config = parse_config(DEFAULT_CONFIG.read_text("utf-8"), Path("/srv/cluster.ini"))
 
     def missing() -> str | None:
@@ -139,23 +139,23 @@ def test_a_new_cluster_is_up_when_it_has_its_level(client: MemoryClient) -> None
     change_cluster(client, lambda server: msgspec.structs.replace(server, level=2), level=2)
     assert "the new cluster" in (missing() or "")
     change_masters(client, level=(2, 1, 2))
-    assert missing() is None, "it begins at the first level: m2 knows no other"
+    assert missing() is None, "the cluster starts at feature level 1, the only one that m2 supports"
     change_masters(client, level=2, state_level=2)
     assert missing() is None
 
 
-# --- copies and states --------------------------------------------------------------------------------
+# --- replicas and metadata
 
 
-def test_chunks_with_a_single_copy_are_counted(client: MemoryClient, run: Run) -> None:
+def test_chunks_with_one_replica_are_counted(client: MemoryClient, run: Run) -> None:
     change_cluster(client, space={"under_replicated_live": 5, "single": 3})
     result = run("status")
     assert result.exit_code == 1
-    assert result.output.startswith("degraded: 5 chunks under-replicated; 3 chunks have a single copy\n")
+    assert result.output.startswith("degraded: 5 chunks under-replicated; 3 chunks have only one replica\n")
     assert json.loads(run("status", "--json").output)["space"]["single"] == 3
 
 
-def test_an_empty_state_beside_full_servers_is_never_healthy(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_empty_metadata_with_populated_servers_is_never_healthy(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
     change_cluster(client, stray_count=1204, space={"file_count": 0, "chunk_count": 0})
     result = run("status")
@@ -167,16 +167,14 @@ def test_an_empty_state_beside_full_servers_is_never_healthy(client: MemoryClien
     assert "store nothing" in second
 
 
-def test_chunks_from_after_an_imported_export_are_a_note(client: MemoryClient, run: Run) -> None:
+def test_chunks_newer_than_an_imported_export_are_a_note(client: MemoryClient, run: Run) -> None:
     change_cluster(client, stray_count=3, space={"file_count": 900, "chunk_count": 800})
     result = run("status")
     assert result.exit_code == 0
     assert "strays: 3 replicas of another state of the masters are kept" in result.output
 
 
-def test_masses_of_chunks_from_after_an_imported_export_are_told_as_what_they_are(
-    client: MemoryClient, run: Run
-) -> None:
+def test_many_chunks_newer_than_an_imported_export_are_identified(client: MemoryClient, run: Run) -> None:
     change_cluster(client, stray_count=1204, is_imported=True, space={"file_count": 9, "chunk_count": 8})
     result = run("status")
     assert result.exit_code == 0
@@ -186,12 +184,12 @@ def test_masses_of_chunks_from_after_an_imported_export_are_told_as_what_they_ar
     )
 
 
-def test_up_says_what_to_do_with_daemons_that_began_under_another_name(client: MemoryClient) -> None:
+def test_up_explains_daemons_started_under_another_name(client: MemoryClient) -> None:
     client.masters = [(CONFIG.masters[0].address, AuthenticationFailed("compare the secret")), *client.masters[1:]]
     assert "`dfs down`, then `dfs up`" in (describe_missing(CONFIG, {"m1"}, cast(DfsClient, client)) or "")
 
 
-def test_up_does_not_end_with_healthy_over_an_empty_state(client: MemoryClient) -> None:
+def test_up_does_not_report_healthy_with_empty_metadata(client: MemoryClient) -> None:
     change_cluster(client, space={"chunk_count": 0})
     check_state(CONFIG, cast(DfsClient, client), wait_s=0.0)
     change_cluster(client, stray_count=7)
@@ -199,7 +197,7 @@ def test_up_does_not_end_with_healthy_over_an_empty_state(client: MemoryClient) 
         check_state(CONFIG, cast(DfsClient, client))
 
 
-def test_up_does_not_end_with_healthy_over_a_disk_that_is_not_used(client: MemoryClient) -> None:
+def test_up_does_not_report_healthy_with_an_unused_disk(client: MemoryClient) -> None:
     assert describe_disks(CONFIG, cast(DfsClient, client)) == []
     failed = DiskReport("/disk1", 0, 0, 0, "failed", "mount its disk")
     change_cluster(client, lambda server: msgspec.structs.replace(server, disks=(failed,)))
@@ -216,7 +214,7 @@ def test_a_full_cluster_is_not_healthy(client: MemoryClient, run: Run) -> None:
     assert describe_disks(CONFIG, cast(DfsClient, client))[0].startswith("full")
 
 
-def test_a_server_that_nobody_has_started_yet_is_a_note(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_never_started_server_is_a_note(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
     assert "not in the cluster" not in run("status").output
     reply = client.cluster_status()
@@ -226,20 +224,18 @@ def test_a_server_that_nobody_has_started_yet_is_a_note(client: MemoryClient, ru
     assert "servers: 2 chunk servers of cluster.ini are not in the cluster: c3, c4; start" in result.output
 
 
-def test_who_stops_a_cluster_is_told_of_his_own_folders(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_down_lists_only_the_users_own_mounts(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
     found = [("own", "dfs:/a", 1000), ("a neighbour's", "dfs:/", 1001), ("other", "another:/", 1000)]
     monkeypatch.setattr(device, "mounts", lambda: [Mount(Path("/", n), source, "1", "", u) for n, source, u in found])
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    assert run("down").output.splitlines()[1:] == ["still mounted: /own (to take it away: dfs umount /own)"]
+    assert run("down").output.splitlines()[1:] == ["still mounted: /own (to unmount: dfs umount /own)"]
 
 
 # --- daemons that refuse to run -----------------------------------------------------------------------
 
 
-def test_the_reason_of_a_daemon_that_ended_here_is_passed_on(
+def test_exit_reason_of_a_local_daemon_is_shown(
     client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
@@ -248,16 +244,16 @@ def test_the_reason_of_a_daemon_that_ended_here_is_passed_on(
     first, second, third, *_ = run("status").output.splitlines()
     assert first == "degraded: master m2 does not answer"
     assert second == "m2: it ended: cluster.ini lacks master m3"
-    assert third == "", "m3 is well now"
+    assert third == "", "m3 has recovered"
     assert json.loads(run("status", "--json").output)["reasons"] == {"m2": LAST_WORDS["m2"]}
 
 
-def test_a_master_that_hears_no_leader_is_no_part_of_a_healthy_cluster(client: MemoryClient, run: Run) -> None:
+def test_master_without_leader_contact_degrades_the_cluster(client: MemoryClient, run: Run) -> None:
     change_masters(client, leader=("m1", "m1", ""))
-    assert run("status").output.splitlines()[0] == "degraded: master m3 hears no leader"
+    assert run("status").output.splitlines()[0] == "degraded: master m3 has no contact with a leader"
 
 
-def test_masters_that_cannot_agree_on_a_leader_say_why(
+def test_failed_election_shows_its_reason(
     client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
@@ -266,7 +262,7 @@ def test_masters_that_cannot_agree_on_a_leader_say_why(
     assert f"m3: {LAST_WORDS['m3']}" in run("status").output.splitlines()
 
 
-def test_a_master_that_the_others_leave_out_is_no_part_of_a_healthy_cluster(
+def test_master_rejected_by_its_peers_degrades_the_cluster(
     client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))

@@ -1,4 +1,4 @@
-"""Do pwd, cd, ls, tree and find show what is there, in the forms that people and programs expect?"""
+"""Text and JSON output of pwd, cd, ls, tree and find."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_long_listing_shows_type_replicas_size_time_and_name(client: MemoryClien
     assert (kind, replicas, size, name) == ("-", "3", "1.5K", "file")
     assert date in ("1970-12-31", "1971-01-01")
     assert lines[3] == "/:"
-    assert lines[4].split()[:3] == ["d", "-", "1.5K"], "a directory shows what is below it"
+    assert lines[4].split()[:3] == ["d", "-", "1.5K"], "a directory shows the total size of its files"
 
 
 def test_ls_recursive_prints_each_directory_with_a_header(client: MemoryClient, run: Run) -> None:
@@ -82,7 +82,7 @@ def test_ls_prints_columns_when_asked(client: MemoryClient, run: Run, monkeypatc
     assert run("ls", "-C", "/").output.splitlines()[0] == "n00  n03  n06  n09"
 
 
-def test_odd_names_are_escaped_for_people_and_exact_for_programs(client: MemoryClient, run: Run) -> None:
+def test_special_names_are_escaped_in_text_and_exact_in_json(client: MemoryClient, run: Run) -> None:
     names = ["-dash", "a b", "line\nbreak", "b\\s", "ü漢", "\x1b[31mred"]
     fill(client, *(f"/d/{name}" for name in names))
     shown = run("ls", "/d").output.splitlines()
@@ -98,7 +98,7 @@ def test_odd_names_are_escaped_for_people_and_exact_for_programs(client: MemoryC
     assert run("ls", "--", "-dash").output == "-dash\n"
 
 
-def test_ls_goes_on_after_a_missing_operand(client: MemoryClient, run: Run) -> None:
+def test_ls_continues_after_a_missing_operand(client: MemoryClient, run: Run) -> None:
     fill(client, "/a", "/b")
     result = run("ls", "/a", "/no", "/b")
     assert result.exit_code == 3
@@ -155,7 +155,7 @@ def test_tree_survives_the_deepest_directory(client: MemoryClient, run: Run) -> 
         (["-mtime", "+100", "-type", "f"], ["./a.log", "./d/B.LOG"]),
     ],
 )
-def test_find_prints_what_meets_all_conditions(
+def test_find_prints_entries_matching_all_conditions(
     client: MemoryClient, run: Run, conditions: list[str], expected: list[str]
 ) -> None:
     client.put(io.BytesIO(b"12"), "/a.log")
@@ -204,7 +204,7 @@ def test_json_of_a_listing_has_stable_keys(client: MemoryClient, run: Run) -> No
     }
 
 
-def test_json_stays_json_when_the_verb_fails(client: MemoryClient, run: Run) -> None:
+def test_json_stays_valid_when_the_command_fails(client: MemoryClient, run: Run) -> None:
     for words in (("ls", "--json", "/no"), ("find", "--json", "no")):
         result = run(*words)
         assert result.exit_code == 3

@@ -1,4 +1,4 @@
-"""Is the right cluster found, are settings kept, and does the shell complete what is there?"""
+"""Cluster discovery, user settings, `up`, `status` and shell completion."""
 
 from __future__ import annotations
 
@@ -42,9 +42,7 @@ def write_config(folder: Path, name: str) -> Path:
     return path
 
 
-def test_the_cluster_is_looked_for_in_the_documented_order(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cluster_is_searched_in_the_documented_order(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     environ = {"DFS_SETTINGS": str(tmp_path / "metadata.json")}
 
     def found(**options: str) -> str:
@@ -76,7 +74,7 @@ def test_without_a_cluster_the_error_says_how_to_get_one(run: Run) -> None:
     assert "must be set together" in run("ls", connected=False).stderr
 
 
-def test_who_reaches_nobody_hears_of_the_cluster_that_this_machine_has(run: Run, tmp_path: Path) -> None:
+def test_unreachable_cluster_hints_at_the_system_cluster(run: Run, tmp_path: Path) -> None:
     tried = write_config(tmp_path / "tried", "tried")
     text = tried.read_text("utf-8")
     for port, free in zip((7401, 7402, 7403), free_ports(3), strict=True):
@@ -88,14 +86,14 @@ def test_who_reaches_nobody_hears_of_the_cluster_that_this_machine_has(run: Run,
     run("config", "config", tried)
     assert "--unset" not in run("--timeout", "0.1", "ls", connected=False).stderr
     own = write_config(tmp_path / "etc", "own")
-    for verb, code in (("ls", 4), ("status", 4), ("admin masters", 4), ("doctor", 1)):
-        said = run("--timeout", "0.1", *verb.split(), connected=False)
+    for command, code in (("ls", 4), ("status", 4), ("admin masters", 4), ("doctor", 1)):
+        said = run("--timeout", "0.1", *command.split(), connected=False)
         assert said.exit_code == code
         assert f"({own}): dfs config --unset config" in said.output
     assert "--unset" not in run("--timeout", "0.1", "--config", tried, "ls", connected=False).stderr
 
 
-def test_masters_that_are_no_addresses_are_refused_where_they_are_typed(run: Run) -> None:
+def test_config_refuses_invalid_master_addresses(run: Run) -> None:
     for typed, why in (("10.0.0.1", "write host:port"), ("http://10.0.0.1:7401", "holds '/'")):
         refused = run("config", "masters", typed)
         assert refused.exit_code == 2
@@ -103,7 +101,7 @@ def test_masters_that_are_no_addresses_are_refused_where_they_are_typed(run: Run
     assert run("config", "masters").stdout == "-\n"
 
 
-def test_a_name_that_no_cluster_has_is_refused_where_it_is_typed(run: Run) -> None:
+def test_config_refuses_an_invalid_cluster_name(run: Run) -> None:
     refused = run("config", "cluster", " dfs ")
     assert refused.exit_code == 2
     assert "the name of a cluster" in refused.stderr
@@ -124,7 +122,7 @@ def test_config_shows_values_with_their_source(run: Run, tmp_path: Path) -> None
     assert run("config", "replication").output == "0\n"
 
 
-def test_config_refuses_what_cannot_be(run: Run, tmp_path: Path) -> None:
+def test_config_refuses_invalid_values(run: Run, tmp_path: Path) -> None:
     impossible = run("config", "replication", "99")
     assert impossible.exit_code == 2
     assert "from 1 to 16" in impossible.stderr
@@ -191,7 +189,7 @@ def test_up_writes_a_default_configuration_only_when_there_is_none(
     assert run("up", "--config", tmp_path / "absent.ini").exit_code == 6
 
 
-def test_up_starts_no_other_cluster_when_the_remembered_one_is_not_there(
+def test_up_starts_no_new_cluster_when_the_saved_one_is_missing(
     tmp_path: Path, isolated_home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -202,22 +200,25 @@ def test_up_starts_no_other_cluster_when_the_remembered_one_is_not_there(
     assert not list(isolated_home.rglob("cluster.ini"))
 
 
-def test_who_is_in_a_folder_with_another_cluster_hears_where_his_own_is(
+def test_local_cluster_ini_hint_comes_first_and_names_the_users_cluster(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     own = write_config(tmp_path / "own", "own")
     assert run("config", "config", own).exit_code == 0
-    assert "in another folder" not in run("ls", "/", connected=False).stderr
+    assert "using ./cluster.ini" not in run("ls", "/", connected=False).stderr
     clone = write_config(tmp_path / "clone", "dfs").parent
     monkeypatch.chdir(clone)
-    for refused in (run(*verb, connected=False) for verb in (("ls", "/"), ("down",), ("doctor",))):
-        assert f"for your cluster ({own}) type this in another folder" in refused.output
-    assert "in another folder" not in run("ls", "--config", "cluster.ini", "/", connected=False).stderr
+    for command in (("ls", "/"), ("down",), ("doctor",)):
+        refused = run(*command, connected=False)
+        assert f"using ./cluster.ini; to use your own cluster, add --config {own}" in refused.output
+        if command == ("ls", "/"):
+            assert refused.stderr.startswith("dfs: ls: using ./cluster.ini;")
+    assert "using ./cluster.ini" not in run("ls", "--config", "cluster.ini", "/", connected=False).stderr
     _remember(Cli(environ={"DFS_SETTINGS": str(tmp_path / "metadata.json")}), clone / "cluster.ini")
     assert f"dfs config config {own}" in capsys.readouterr().err
 
 
-def test_who_has_no_home_has_no_settings_and_a_cluster_all_the_same(
+def test_cluster_works_without_a_home_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def refuse(_name: str) -> str:
@@ -228,7 +229,7 @@ def test_who_has_no_home_has_no_settings_and_a_cluster_all_the_same(
     monkeypatch.chdir(tmp_path)
     context = Cli(environ={})
     assert context.settings.cwd == "/"
-    with pytest.raises(ConfigError, match="there is no home folder") as refused:
+    with pytest.raises(ConfigError, match="there is no home directory") as refused:
         _config_to_start(context)
     begin = re.search("cp .* cluster.ini", refused.value.message)
     assert begin is not None
@@ -238,12 +239,12 @@ def test_who_has_no_home_has_no_settings_and_a_cluster_all_the_same(
     (tmp_path / "file").touch()
     _remember(context, tmp_path / "own.ini")
     warned = capsys.readouterr().err
-    assert "not remembered" in warned
+    assert "cannot save this cluster as the default" in warned
     assert "DFS_SETTINGS=FILE" in warned
     assert f"DFS_CONFIG={tmp_path}/own.ini" in warned
 
 
-def test_status_of_a_healthy_cluster_ends_with_zero(client: MemoryClient, run: Run) -> None:
+def test_status_of_a_healthy_cluster_exits_with_0(client: MemoryClient, run: Run) -> None:
     result = run("status")
     assert result.exit_code == 0
     lines = result.output.splitlines()
@@ -255,7 +256,7 @@ def test_status_of_a_healthy_cluster_ends_with_zero(client: MemoryClient, run: R
     assert [server["name"] for server in value["chunk_servers"]] == ["c1", "c2", "c3", "c4"]
 
 
-def test_status_shows_dead_masters_and_ends_with_one(client: MemoryClient, run: Run) -> None:
+def test_status_shows_dead_masters_and_exits_with_1(client: MemoryClient, run: Run) -> None:
     client.masters[2] = ("127.0.0.1:7403", ConnectionFailed("refused"))
     result = run("status")
     assert result.exit_code == 1
@@ -274,30 +275,30 @@ def test_status_works_without_a_quorum(client: MemoryClient, run: Run) -> None:
     assert result.exit_code == 4
     assert result.output.startswith("unreachable: ")
     assert "candidate" in result.output
-    assert "1 of 3 masters answers and none leads" in result.output
+    assert "1 of 3 masters answers and there is no leader" in result.output
     assert json.loads(run("status", "--json").output)["chunk_servers"] is None
 
 
-def test_status_of_a_cluster_that_does_not_run_says_so_once_and_how_to_start_it(client: MemoryClient, run: Run) -> None:
+def test_status_of_a_stopped_cluster_says_how_to_start_it(client: MemoryClient, run: Run) -> None:
     for host, way in (("127.0.0.{}", "dfs up"), ("10.0.0.{}", "systemctl start dfs-master@NAME")):
         client.masters = [(f"{host.format(number)}:7401", ConnectionFailed("refused")) for number in (1, 2, 3)]
         result = run("status")
         assert result.exit_code == 4
-        assert result.output.splitlines()[0].startswith(f"unreachable: no master answers; do they run (`{way}`)?")
+        assert result.output.splitlines()[0].startswith(f"unreachable: no master answers; are they running (`{way}`)?")
 
 
-def test_status_tells_a_wrong_secret_from_silence(client: MemoryClient, run: Run) -> None:
+def test_status_distinguishes_a_wrong_secret_from_no_response(client: MemoryClient, run: Run) -> None:
     client.masters = [(f"127.0.0.1:740{number}", AuthenticationFailed("wrong secret")) for number in (1, 2, 3)]
     result = run("status")
     assert result.exit_code == 5
     assert result.output.splitlines()[0].count("refuses this client") == 3
-    assert "no master leads" not in result.output
+    assert "no leader" not in result.output
 
 
 def test_status_right_after_an_election_shows_the_new_leader(
     client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The masters are asked before the leader is waited for: what they said by then is out of date."""
+    """The masters are queried before the election ends, so their first responses are stale."""
     now = client.masters
     before = [
         msgspec.structs.replace(master, role="follower", leader="gone") for master in cast(list[MasterStatus], now)
@@ -326,7 +327,7 @@ def completions(client: MemoryClient, words: str, monkeypatch: pytest.MonkeyPatc
     return [line.partition(",")[2] for line in answer.splitlines()]
 
 
-def test_the_shell_completes_verbs_options_and_remote_paths(
+def test_shell_completes_commands_options_and_remote_paths(
     client: MemoryClient, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     client.put(io.BytesIO(b""), "/docs/a b.txt", parents=True)
@@ -340,7 +341,7 @@ def test_the_shell_completes_verbs_options_and_remote_paths(
     assert complete("dfs copyTo") == ["copyToLocal"]
     assert complete("dfs ls /do") == ["/docs/", "/dog"]
     assert complete("dfs cd /do") == ["/docs/"]
-    assert complete("dfs ls /docs/") == ["/docs/a b.txt"], "names with control characters are left out"
+    assert complete("dfs ls /docs/") == ["/docs/a b.txt"], "names with control characters are omitted"
     assert complete("dfs ls d") == ["docs/", "dog"]
     assert complete("dfs get /dog /do") == ["/do"], "then the shell completes local files"
     assert complete("dfs put x /do") == ["/docs/", "/dog"]
@@ -348,7 +349,7 @@ def test_the_shell_completes_verbs_options_and_remote_paths(
     assert complete("dfs config rep") == ["replication"]
 
 
-def test_completion_is_silent_when_the_cluster_is_away(
+def test_completion_is_empty_when_the_cluster_is_unreachable(
     client: MemoryClient, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     client.down = ConnectionFailed("refused")
@@ -374,10 +375,10 @@ def test_bash_understands_the_completion_script(run: Run, tmp_path: Path) -> Non
     assert result.stdout == b"/docs/|/a\\ b|", result.stderr
 
 
-# --- the cluster of this machine -----------------------------------------------------------------------------------
+# --- the system-wide cluster
 
 
-def test_the_cluster_of_this_machine_is_found_when_nothing_else_is_known(run: Run, tmp_path: Path) -> None:
+def test_system_cluster_is_the_last_fallback(run: Run, tmp_path: Path) -> None:
     system = tmp_path / "etc" / "cluster.ini"
     system.parent.mkdir()
     system.write_text(DEFAULT_CONFIG.read_text("utf-8"))
@@ -387,7 +388,7 @@ def test_the_cluster_of_this_machine_is_found_when_nothing_else_is_known(run: Ru
     assert "this machine" in run("config").output
     refused = run("up")
     assert refused.exit_code == 1
-    assert "systemd runs its daemons" in refused.stderr
+    assert "which systemd manages" in refused.stderr
     assert not (tmp_path / "etc" / "dfs-data").exists()
     run("config", "masters", "127.0.0.1:1")
     again = Cli()
@@ -397,9 +398,7 @@ def test_the_cluster_of_this_machine_is_found_when_nothing_else_is_known(run: Ru
     assert again.find_config() == tmp_path / "cluster.ini"
 
 
-def test_settings_may_lead_into_a_folder_that_is_closed_to_the_user(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_settings_may_point_into_an_unreadable_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cli_state, look = Cli(), os.stat
     cli_state.settings_path = tmp_path / "metadata.json"
     cli_state.settings.config = str(tmp_path / "closed" / "cluster.ini")
@@ -410,12 +409,12 @@ def test_settings_may_lead_into_a_folder_that_is_closed_to_the_user(
         return look(path, **options)
 
     monkeypatch.setattr(os, "stat", refusing)
-    assert cli_state.way_out_of_folder() == ""
+    assert cli_state.local_config_hint() == ""
     _remember(cli_state, tmp_path / "cluster.ini")
     assert cli_state.settings.config == str(tmp_path / "cluster.ini")
 
 
-def test_each_further_cluster_of_a_machine_is_told_of_ports_that_are_free(tmp_path: Path) -> None:
+def test_port_conflict_suggests_free_ports(tmp_path: Path) -> None:
     path = tmp_path / "its own" / "cluster.ini"
     path.parent.mkdir()
     taken: list[int] = []
@@ -428,13 +427,14 @@ def test_each_further_cluster_of_a_machine_is_told_of_ports_that_are_free(tmp_pa
             addresses = [node.address for node in (*config.masters, *config.chunk_servers)]
             ports = [split_address(address)[1] for address in addresses]
             assert not {7401, *taken} & set(ports)
-            others.enter_context(listening_socket(addresses[-1], is_bulk=False))  # one is enough to be in the way
+            # One occupied port is enough for a conflict.
+            others.enter_context(listening_socket(addresses[-1], is_bulk=False))
             taken += ports
         again = LocalCluster(config)._own_ports_hint()
-        assert f"s/:{ports[0] // 100}/:" in again, "who has changed the ports once can do so again"
+        assert f"s/:{ports[0] // 100}/:" in again, "the hint also works after the ports were changed once"
 
 
-def test_a_cluster_of_several_machines_is_not_told_to_change_its_ports(tmp_path: Path) -> None:
+def test_multi_machine_cluster_gets_no_port_change_hint(tmp_path: Path) -> None:
     path = tmp_path / "cluster.ini"
     path.write_text(DEFAULT_CONFIG.read_text("utf-8").replace("127.0.0.1:7424", "10.0.0.5:7424"))
     assert LocalCluster(load_config(path))._own_ports_hint() == ""

@@ -1,4 +1,4 @@
-"""Do bytes get in and out as people expect of cp, cat, head and tail, and does nothing stray?"""
+"""put, get, append, cat, head and tail behave like their Unix counterparts and write only to their targets."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def content(client: MemoryClient, path: str) -> bytes:
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    """A local tree with an empty directory, odd names and a link."""
+    """Create a local tree with an empty directory, unusual names and a symbolic link."""
     root = tmp_path / "tree"
     (root / "sub" / "empty").mkdir(parents=True)
     (root / "a.txt").write_bytes(b"a")
@@ -50,7 +50,7 @@ def tree(tmp_path: Path) -> Path:
     return root
 
 
-def test_a_file_that_is_written_while_it_is_moved_stays_here(
+def test_file_modified_during_move_from_local_is_not_removed(
     client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source, put = tmp_path / "log", client.put
@@ -65,7 +65,7 @@ def test_a_file_that_is_written_while_it_is_moved_stays_here(
     monkeypatch.setattr(client, "put", put_and_write)
     moved = run("moveFromLocal", source, "/log")
     assert moved.exit_code == 1
-    assert "stays here" in moved.stderr
+    assert "was not removed" in moved.stderr
     assert source.read_bytes() == b"beginmore"
 
 
@@ -100,7 +100,7 @@ def test_put_replaces_only_with_force(client: MemoryClient, run: Run, tmp_path: 
     assert content(client, "/f") == b"new"
 
 
-def test_put_of_a_large_file_looks_before_it_sends(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_put_checks_the_target_before_sending_a_large_file(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     source = tmp_path / "big"
     with source.open("wb") as file:
         file.truncate(5 << 20)
@@ -137,7 +137,7 @@ def test_put_recursive_stores_a_whole_tree(client: MemoryClient, run: Run, tree:
     assert "- 3 skipped" in result.stdout
 
 
-def test_getmerge_makes_one_file_or_none(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_getmerge_is_all_or_nothing(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     for path in ("/parts/b", "/parts/a", "/parts/below/c", "/d"):
         client.put(io.BytesIO(path[-1].encode()), path, parents=True)
     assert run("-getmerge", "-nl", "/parts", "/d", "whole").exit_code == 0
@@ -147,7 +147,7 @@ def test_getmerge_makes_one_file_or_none(client: MemoryClient, run: Run, tmp_pat
     assert run("getmerge", "/d", "-").stdout == "d"
 
 
-def test_who_finds_the_disks_full_hears_what_the_trash_holds(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_disk_full_error_reports_the_trash_size(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     (tmp_path / "f").write_text("x")
     client.faults["/f"] = DiskFull("all disks are full")
     assert "expunge" not in run("put", "f", "/").stderr
@@ -156,7 +156,7 @@ def test_who_finds_the_disks_full_hears_what_the_trash_holds(client: MemoryClien
     assert "the trash holds 5 B: `dfs expunge`" in run("put", "f", "/").stderr
 
 
-def test_put_recursive_reports_each_failure_and_goes_on(client: MemoryClient, run: Run, tree: Path) -> None:
+def test_put_recursive_reports_each_failure_and_continues(client: MemoryClient, run: Run, tree: Path) -> None:
     client.faults["/tree/sub/zero"] = DiskFull("all disks are full")
     result = run("put", "-r", "--json", tree, "/")
     assert result.exit_code == 1
@@ -167,7 +167,7 @@ def test_put_recursive_reports_each_failure_and_goes_on(client: MemoryClient, ru
     assert client.exists("/tree/a.txt")
 
 
-def test_put_recursive_ends_at_once_when_the_cluster_is_gone(client: MemoryClient, run: Run, tree: Path) -> None:
+def test_put_recursive_stops_when_the_cluster_is_unreachable(client: MemoryClient, run: Run, tree: Path) -> None:
     client.faults["/tree/a.txt"] = NoQuorum("no master leads")
     result = run("put", "-r", tree, "/")
     assert result.exit_code == 4
@@ -179,7 +179,7 @@ def test_put_recursive_into_itself_again_merges_with_force(client: MemoryClient,
     assert client.exists("/copy/a.txt")
     again = run("put", "-r", f"{tree}/.", "/copy")
     assert again.exit_code == 1
-    assert "4 files exist already, '/copy/a.txt' the first: -f replaces them, --skip-existing" in again.stderr
+    assert "4 files already exist (first: '/copy/a.txt'); add -f to replace them or --skip-existing" in again.stderr
     assert run("put", "-rf", f"{tree}/.", "/copy").exit_code == 0
 
 
@@ -218,9 +218,7 @@ def test_put_keeps_times_and_replication_when_asked(client: MemoryClient, run: R
     assert (tmp_path / "back").stat().st_mtime == 1000
 
 
-def test_put_of_a_name_that_is_not_unicode_is_a_failure_of_its_own(
-    client: MemoryClient, run: Run, tmp_path: Path
-) -> None:
+def test_put_of_a_non_utf8_name_fails_only_that_file(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     root = tmp_path / "t"
     root.mkdir()
     (root / "fine").write_bytes(b"1")
@@ -267,7 +265,7 @@ def test_get_replaces_a_local_file_only_with_force(client: MemoryClient, run: Ru
     assert (tmp_path / "link").is_symlink()
 
 
-def test_file_whose_time_cannot_be_set_does_not_end_the_others(
+def test_failure_to_set_mtime_affects_only_that_file(
     run: Run, tree: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = [path.relative_to(tree) for path in tree.rglob("*") if path.is_file() and not path.is_symlink()]
@@ -286,7 +284,7 @@ def test_file_whose_time_cannot_be_set_does_not_end_the_others(
     assert result.stderr.count("Operation not permitted") == len(files)
 
 
-def test_get_recursive_brings_back_what_put_stored(client: MemoryClient, run: Run, tree: Path, tmp_path: Path) -> None:
+def test_get_recursive_round_trips_put(client: MemoryClient, run: Run, tree: Path, tmp_path: Path) -> None:
     run("put", "-r", tree, "/")
     result = run("get", "-r", "/tree", "copy")
     assert result.exit_code == 0
@@ -311,7 +309,7 @@ def test_get_recursive_writes_nothing_through_links(client: MemoryClient, run: R
     client.put(io.BytesIO(b"3"), "/t/device")
     result = run("get", "-rf", "/t")
     assert result.exit_code == 1
-    assert "nothing is written through it" in result.stderr
+    assert "refusing to write through it" in result.stderr
     assert list(outside.iterdir()) == []
     assert (tmp_path / "t" / "file").read_bytes() == b"2"
     assert (tmp_path / "t" / "device").read_bytes() == b"3"
@@ -325,7 +323,7 @@ def test_append_adds_whole_files_in_order(client: MemoryClient, run: Run, tmp_pa
     assert content(client, "/log") == b"123"
     assert run("append", "-c", "one", "/absent").exit_code == 3
     assert run("append", "one").exit_code == 2
-    assert "the name of a directory" in run("append", "one", "/new/").stderr
+    assert "names a directory" in run("append", "one", "/new/").stderr
     assert not client.exists("/new")
 
 
@@ -333,7 +331,7 @@ def test_append_lines_makes_each_line_a_record(client: MemoryClient, run: Run, t
     (tmp_path / "one").write_bytes(b"1\n2\n")
     assert run("append", "--lines", "one", "-", "/log", stdin=b"3\nwithout end").exit_code == 0
     assert b"".join(client.read("/log")) == b"1\n2\n3\nwithout end"
-    assert client.stat("/log").version >= 4, "each line was appended by itself"
+    assert client.stat("/log").version >= 4, "each line was a separate append"
     assert run("append", "-l", "-c", "one", "/absent").exit_code == 3
     assert run("append", "-l", "-", "/empty", stdin=b"").exit_code == 0
     assert client.stat("/empty").size == 0
@@ -350,13 +348,13 @@ def test_cat_prints_bytes_unchanged(client: MemoryClient, run: Run) -> None:
 
 
 class Terminal(io.StringIO):
-    """A stderr that a person watches."""
+    """A stderr that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
-def test_a_bar_appears_only_for_a_watcher_of_a_long_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_bar_only_for_long_transfers_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = [100.0]
     monkeypatch.setattr("dfs.cli.transfer.runner.time", SimpleNamespace(monotonic=lambda: now_s[0]))
     for stderr, seconds, has_bar in ((Terminal(), 2.0, True), (Terminal(), 0.5, False), (io.StringIO(), 2.0, False)):
@@ -369,7 +367,7 @@ def test_a_bar_appears_only_for_a_watcher_of_a_long_transfer(monkeypatch: pytest
         assert ("put" in stderr.getvalue()) == has_bar
 
 
-def test_the_bar_tells_the_speed_that_the_closing_line_will_tell(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_bar_and_summary_show_the_same_speed(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = [100.0]
     monkeypatch.setattr("dfs.cli.transfer.runner.time", SimpleNamespace(monotonic=lambda: now_s[0]))
     stderr = Terminal()
@@ -427,7 +425,7 @@ LINES = b"".join(b"line %d\n" % number for number in range(100_000))
         (["tail", "-n", "0"], b""),
     ],
 )
-def test_head_and_tail_print_the_asked_part(
+def test_head_and_tail_print_the_requested_range(
     client: MemoryClient, run: Run, arguments: list[str], expected: bytes
 ) -> None:
     client.put(io.BytesIO(LINES), "/f")
@@ -445,7 +443,7 @@ def test_tail_reads_only_the_end(client: MemoryClient, run: Run) -> None:
     assert min(offsets) >= len(LINES) - 128 * 1024
 
 
-def test_head_of_several_files_has_headers_and_an_unended_last_line(client: MemoryClient, run: Run) -> None:
+def test_head_of_several_files_has_headers_and_an_unterminated_last_line(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"no newline"), "/a")
     client.put(io.BytesIO(b""), "/b")
     assert run("head", "/a", "/b").stdout_bytes == b"==> /a <==\nno newline\n==> /b <==\n"
@@ -453,7 +451,7 @@ def test_head_of_several_files_has_headers_and_an_unended_last_line(client: Memo
     assert run("head", "-n", "1", "-c", "1", "/a").exit_code == 2
 
 
-def test_an_empty_local_path_is_never_the_current_folder(client: MemoryClient, run: Run) -> None:
+def test_empty_local_path_is_not_the_current_directory(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"x"), "/x")
     for line in (("put", "-r", "", "/"), ("put", "", "/"), ("get", "/x", "")):
         result = run(*line)
@@ -465,17 +463,17 @@ def test_repack_says_what_it_moved(client: MemoryClient, run: Run) -> None:
     assert "nothing to do" in run("admin", "repack", "/thin").stdout
     client.repacked = RepackReport(17, 2048, 3, 1)
     told = run("admin", "repack", "/thin").stdout
-    assert told == "moved 17 files (2.0 KiB) out of 3 half-empty chunks; 1 changed meanwhile and were left\n"
+    assert told == "moved 17 files (2.0 KiB) out of 3 half-empty chunks; skipped 1 that changed concurrently\n"
     facts = {"file_count": 17, "size": 2048, "chunk_count": 3, "conflict_count": 1}
     assert json.loads(run("admin", "repack", "/thin", "--json").stdout) == facts
     assert run("admin", "repack", "/none").exit_code == 3
 
 
-def test_get_writes_into_what_is_no_regular_file(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_get_writes_into_special_files(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     client.put(io.BytesIO(b"data"), "/f")
     reader, writer = os.pipe()
     os.set_inheritable(writer, True)  # like a descriptor that the shell passed
-    (tmp_path / "out").symlink_to(f"/proc/self/fd/{writer}")  # as /dev/stdout is
+    (tmp_path / "out").symlink_to(f"/proc/self/fd/{writer}")  # like /dev/stdout
     assert run("get", "-f", "/f", "/dev/null").exit_code == 0
     assert run("get", "-f", "/f", tmp_path / "out").exit_code == 0
     os.close(writer)
@@ -484,21 +482,21 @@ def test_get_writes_into_what_is_no_regular_file(client: MemoryClient, run: Run,
     assert Path("/dev/null").is_char_device()
 
 
-@pytest.mark.parametrize("verb", [("get", "-f"), ("getmerge",)])
-def test_a_link_stays_one_and_what_it_names_is_replaced(
-    client: MemoryClient, run: Run, tmp_path: Path, verb: tuple[str, ...]
+@pytest.mark.parametrize("command", [("get", "-f"), ("getmerge",)])
+def test_symlink_is_kept_and_its_target_is_replaced(
+    client: MemoryClient, run: Run, tmp_path: Path, command: tuple[str, ...]
 ) -> None:
     client.put(io.BytesIO(b"new"), "/f")
     (tmp_path / "old").write_bytes(b"old")
     (tmp_path / "link").symlink_to("old")
-    assert run(*verb, "/f", "link").exit_code == 0
+    assert run(*command, "/f", "link").exit_code == 0
     assert ((tmp_path / "link").is_symlink(), (tmp_path / "old").read_bytes()) == (True, b"new")
     (tmp_path / "loop").symlink_to("loop")
-    assert run(*verb, "/f", "loop").exit_code == 0
+    assert run(*command, "/f", "loop").exit_code == 0
     assert (tmp_path / "loop").read_bytes() == b"new"
 
 
-def test_a_full_disk_is_told_with_the_name_of_the_file(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_disk_full_error_names_the_file(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     client.put(io.BytesIO(b"data"), "/f")
     (tmp_path / "out").symlink_to("/dev/full")
     refused = run("getmerge", "/f", "out")
@@ -518,7 +516,7 @@ def test_getmerge_writes_into_a_pipe_and_leaves_it_there(client: MemoryClient, r
     assert (tmp_path / "link").is_symlink()
 
 
-def test_put_goes_on_where_an_earlier_one_ended(client: MemoryClient, run: Run, tree: Path) -> None:
+def test_put_resumes_with_skip_existing(client: MemoryClient, run: Run, tree: Path) -> None:
     client.put(io.BytesIO(b"kept"), "/tree/a.txt", parents=True)
     client.put(io.BytesIO(b"kept"), "/tree/sub/zero", parents=True)
     result = run("put", "-r", "--skip-existing", "--json", tree, "/")
@@ -531,7 +529,7 @@ def test_put_goes_on_where_an_earlier_one_ended(client: MemoryClient, run: Run, 
     assert run("put", "-f", "--skip-existing", tree / "a.txt", "/tree").exit_code == 2
 
 
-def test_get_goes_on_where_an_earlier_one_ended(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_get_resumes_with_skip_existing(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     for name in "abc":
         client.put(io.BytesIO(name.encode()), f"/d/{name}", parents=True)
     (tmp_path / "d").mkdir()
@@ -539,7 +537,7 @@ def test_get_goes_on_where_an_earlier_one_ended(client: MemoryClient, run: Run, 
     (tmp_path / "d" / "b").write_bytes(b"mine")
     refused = run("get", "-r", "/d", ".")
     assert refused.exit_code == 1
-    assert "2 files exist already, the local file 'd/a' the first: -f replaces them" in refused.stderr
+    assert "2 files already exist (first: the local file 'd/a'); add -f to replace them" in refused.stderr
     (tmp_path / "d" / "c").unlink()
     assert "- 2 skipped" in run("get", "-r", "--skip-existing", "/d", ".").stdout
     assert [(tmp_path / "d" / name).read_bytes() for name in "abc"] == [b"mine", b"mine", b"c"]
@@ -547,24 +545,26 @@ def test_get_goes_on_where_an_earlier_one_ended(client: MemoryClient, run: Run, 
     assert run("get", "-f", "--skip-existing", "/d/a", "d/a").exit_code == 2
 
 
-@pytest.mark.parametrize("verb", ["mv", "cp -f", "put -f", "moveFromLocal -f", "get -f"])
-def test_of_two_sources_with_one_name_none_is_lost(client: MemoryClient, run: Run, tmp_path: Path, verb: str) -> None:
+@pytest.mark.parametrize("command", ["mv", "cp -f", "put -f", "moveFromLocal -f", "get -f"])
+def test_of_two_sources_with_one_name_none_is_lost(
+    client: MemoryClient, run: Run, tmp_path: Path, command: str
+) -> None:
     for folder in "ab":
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "x").write_text(folder)
         client.put(io.BytesIO(folder.encode()), f"/{folder}/x", parents=True)
     (tmp_path / "d").mkdir()
     client.make_directory("/d")
-    is_local = verb.startswith(("put", "move"))
+    is_local = command.startswith(("put", "move"))
     first, second = ("a/x", "b/x") if is_local else ("/a/x", "/b/x")
-    refused = run(*verb.split(), first, first, second, "d" if verb == "get -f" else "/d")
+    refused = run(*command.split(), first, first, second, "d" if command == "get -f" else "/d")
     assert refused.exit_code == 1
     assert "cannot both become" in refused.stderr
-    assert ((tmp_path / "d/x").read_bytes() if verb == "get -f" else content(client, "/d/x")) == b"a"
+    assert ((tmp_path / "d/x").read_bytes() if command == "get -f" else content(client, "/d/x")) == b"a"
     assert ((tmp_path / "b/x").read_bytes(), content(client, "/b/x")) == (b"b", b"b")
 
 
-def test_a_source_that_is_missing_keeps_no_other_from_its_name(client: MemoryClient, run: Run) -> None:
+def test_missing_source_does_not_reserve_its_name(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"b"), "/b/x", parents=True)
     client.make_directory("/d")
     result = run("mv", "/missing/x", "/b/x", "/d")
@@ -572,8 +572,10 @@ def test_a_source_that_is_missing_keeps_no_other_from_its_name(client: MemoryCli
     assert content(client, "/d/x") == b"b"
 
 
-@pytest.mark.parametrize("verb", ["put", "get"])
-def test_of_two_trees_with_one_name_no_file_is_lost(client: MemoryClient, run: Run, tmp_path: Path, verb: str) -> None:
+@pytest.mark.parametrize("command", ["put", "get"])
+def test_of_two_trees_with_one_name_no_file_is_lost(
+    client: MemoryClient, run: Run, tmp_path: Path, command: str
+) -> None:
     for folder in "ab":
         (tmp_path / folder / "t" / "sub").mkdir(parents=True)
         for name in ("sub/both", f"only {folder}"):
@@ -581,31 +583,31 @@ def test_of_two_trees_with_one_name_no_file_is_lost(client: MemoryClient, run: R
             client.put(io.BytesIO(folder.encode()), f"/{folder}/t/{name}", parents=True)
     (tmp_path / "d").mkdir()
     client.make_directory("/d")
-    sources, target = (("a/t", "a/t", "b/t"), "/d") if verb == "put" else (("/a/t", "/a/t", "/b/t"), "d")
-    refused = run(verb, "-r", "-f", *sources, target)
+    sources, target = (("a/t", "a/t", "b/t"), "/d") if command == "put" else (("/a/t", "/a/t", "/b/t"), "d")
+    refused = run(command, "-r", "-f", *sources, target)
     assert refused.exit_code == 1
     assert refused.stderr.count("cannot both become") == 1
     names = ("sub/both", "only a", "only b")
-    stored = [content(client, f"/d/t/{name}") if verb == "put" else Path("d/t", name).read_bytes() for name in names]
+    stored = [content(client, f"/d/t/{name}") if command == "put" else Path("d/t", name).read_bytes() for name in names]
     assert stored == [b"a", b"a", b"b"]
 
 
-@pytest.mark.parametrize("verb", ["put", "get"])
-def test_a_tree_that_is_named_twice_is_sent_once(client: MemoryClient, run: Run, tmp_path: Path, verb: str) -> None:
+@pytest.mark.parametrize("command", ["put", "get"])
+def test_a_tree_that_is_named_twice_is_sent_once(client: MemoryClient, run: Run, tmp_path: Path, command: str) -> None:
     (tmp_path / "t").mkdir()
     (tmp_path / "t" / "x").write_text("x")
     (tmp_path / "d").mkdir()
     client.put(io.BytesIO(b"x"), "/t/x", parents=True)
     client.make_directory("/d")
-    sources, target = (("t", "t/"), "/d") if verb == "put" else (("/t", "/t/"), "d")
-    result = run(verb, "-r", *sources, target)
+    sources, target = (("t", "t/"), "/d") if command == "put" else (("/t", "/t/"), "d")
+    result = run(command, "-r", *sources, target)
     assert result.exit_code == 0, result.output
     assert "1 file in 1 directory" in result.output
 
 
-@pytest.mark.parametrize("verb", ["put -r", "sync"])
+@pytest.mark.parametrize("command", ["put -r", "sync"])
 def test_the_cluster_is_not_stored_in_itself(
-    client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str
+    client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8").replace("dfs-data", "me/data"))
     for name in ("me/files/home", "me/other", "me/docs", "me/data/m1", "me/data/c4/chunks"):
@@ -614,17 +616,17 @@ def test_the_cluster_is_not_stored_in_itself(
     found = [device.Mount(tmp_path / f"me/{folder}", source, "1", "") for folder, source in MOUNTED]
     monkeypatch.setattr(device, "mounts", lambda: found)
     monkeypatch.setattr(own_folders, "is_mount_of", lambda *_: True)
-    place = "dfs:{}" if verb == "sync" else "{}"
+    place = "dfs:{}" if command == "sync" else "{}"
     client.make_directory("/d")
-    stored = run(*verb.split(), "me", place.format("/home"))
+    stored = run(*command.split(), "me", place.format("/home"))
     assert "files: skipped: the cluster is mounted here" in stored.stderr
     assert "me/data: skipped the data and run directories of the nodes" in stored.stderr
     assert [path for path, node in client.walk("/home") if node.kind is Kind.FILE] == ["/home/docs/x", "/home/other/x"]
-    assert "into itself" in run(*verb.split(), "me/files", place.format("/new")).stderr
+    assert "into itself" in run(*command.split(), "me/files", place.format("/new")).stderr
     client.make_directory("/backup")
-    apart = run(*verb.split(), "--exclude", "/backup", "me/files", place.format("/backup/today"))
+    apart = run(*command.split(), "--exclude", "/backup", "me/files", place.format("/backup/today"))
     assert apart.exit_code == 0, apart.output
-    back = ("get", "-r", "/") if verb == "put -r" else ("sync", "dfs:/")
+    back = ("get", "-r", "/") if command == "put -r" else ("sync", "dfs:/")
     assert "into itself" in run(*back, "me/files/new").stderr
     assert run(*back, "copy").exit_code == 0
 
@@ -656,7 +658,7 @@ def test_get_does_not_overwrite_the_cluster(
     assert [(tmp_path / name).read_text() for name in protected] == ["local"] * 3
 
 
-def test_folders_of_another_machine_are_not_left_out_here(
+def test_data_directories_of_other_machines_are_not_skipped(
     client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8").replace("dfs-data", "mine"))
@@ -667,7 +669,7 @@ def test_folders_of_another_machine_are_not_left_out_here(
     assert content(client, "/all/mine/c1/photo") == b"a photo"
 
 
-def test_who_may_not_look_at_the_data_of_the_cluster_can_store_trees(
+def test_put_works_with_unreadable_data_directories(
     client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     look = os.stat
@@ -685,7 +687,7 @@ def test_who_may_not_look_at_the_data_of_the_cluster_can_store_trees(
     assert content(client, "/tree/file") == b"text"
 
 
-def test_a_mounted_cluster_is_known_by_its_files_not_by_its_name(client: MemoryClient, tmp_path: Path) -> None:
+def test_mount_is_identified_by_its_files_not_its_name(client: MemoryClient, tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     assert own_folders.is_mount_of(cast(DfsClient, client), tmp_path / "empty", "/")
     client.make_directory("/empty")
@@ -696,9 +698,7 @@ def test_a_mounted_cluster_is_known_by_its_files_not_by_its_name(client: MemoryC
     assert own_folders.is_mount_of(cast(DfsClient, others), tmp_path, "/")
 
 
-def test_two_names_of_a_shell_pattern_are_not_a_source_and_its_new_name(
-    client: MemoryClient, run: Run, tmp_path: Path
-) -> None:
+def test_two_glob_matches_are_not_taken_as_source_and_target(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     for name in ("feb.csv", "jan.csv"):
         (tmp_path / name).write_text(name)
     (tmp_path / "one").mkdir()
@@ -711,7 +711,7 @@ def test_two_names_of_a_shell_pattern_are_not_a_source_and_its_new_name(
     ):
         refused = run(*words)
         assert refused.exit_code == 1
-        assert "is a local file, too" in refused.stderr
+        assert "is a local file and not a remote directory" in refused.stderr
     client.put(io.BytesIO(b"january"), "/jan.csv")
     assert run("put", "-f", "feb.csv", "jan.csv").exit_code == 1
     assert content(client, "/jan.csv") == b"january"
@@ -719,12 +719,14 @@ def test_two_names_of_a_shell_pattern_are_not_a_source_and_its_new_name(
     assert content(client, "/jan.csv") == b"jan.csv"
     assert run("put", "-f", "-T", "feb.csv", "jan.csv").exit_code == 0
     assert content(client, "/jan.csv") == b"feb.csv"
-    assert run("put", "feb.csv", "feb.csv").exit_code == 1, "it exists: the same name twice is no slip"
+    assert run("put", "feb.csv", "feb.csv").exit_code == 1, (
+        "the target exists; repeating one name is not a glob accident"
+    )
     assert run("put", "-T", "feb.csv").exit_code == 2
-    assert run("put", "feb.csv", "/etc").exit_code == 0, "that this machine has an /etc tells nothing"
+    assert run("put", "feb.csv", "/etc").exit_code == 0, "the existence of a local /etc is irrelevant"
 
 
-def test_times_before_1970_are_told_and_the_file_is_stored(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_mtime_before_1970_is_clamped_with_a_warning(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     tree = tmp_path / "t"
     tree.mkdir()
     for name, seconds in (("photo", -144_460_800), ("nix", 0), ("new", 12)):
@@ -736,24 +738,24 @@ def test_times_before_1970_are_told_and_the_file_is_stored(client: MemoryClient,
     assert [client.stat(f"/t/{name}").mtime_ms for name in ("photo", "nix", "new")] == [1, 1, 12_000]
     alone = run("put", "-f", "--preserve", tree / "photo", "/t")
     assert (alone.exit_code, client.stat("/t/photo").mtime_ms) == (0, 1)
-    assert "photo: its time is before 1970" in alone.stderr
+    assert "photo: modification time is before 1970" in alone.stderr
 
 
-def test_a_time_after_the_year_9999_is_told_and_the_file_is_stored(client: MemoryClient, run: Run) -> None:
-    with TemporaryDirectory(dir="/dev/shm") as tree:  # ext4 keeps no such time
+def test_mtime_after_9999_is_clamped_with_a_warning(client: MemoryClient, run: Run) -> None:
+    with TemporaryDirectory(dir="/dev/shm") as tree:  # ext4 cannot store this timestamp
         odd = Path(tree, "odd")
         odd.write_bytes(b"x")
         os.utime(odd, (600_000_000_000, 600_000_000_000))
         if odd.stat().st_mtime != 600_000_000_000:
-            pytest.skip("no file system here keeps such a time")
+            pytest.skip("no file system here can store this timestamp")
         stored = run("put", "-r", "--preserve", tree, "/t")
         assert (stored.exit_code, client.stat("/t/odd").mtime_ms) == (0, TIME_MS_MAX)
-        assert stored.stderr.count("odd: its time is after the year 9999") == 1
+        assert stored.stderr.count("odd: modification time is after the year 9999") == 1
         assert run("sync", tree, "dfs:/s").stdout.startswith("stored 1 file")
         assert run("sync", tree, "dfs:/s").stdout.startswith("stored 0 files")
 
 
-def test_only_directories_that_came_about_are_counted(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_only_created_directories_are_counted(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     tree = tmp_path / "t"
     for name in ("good", "bad/deeper"):
         (tree / name).mkdir(parents=True)
@@ -765,16 +767,16 @@ def test_only_directories_that_came_about_are_counted(client: MemoryClient, run:
     assert facts["directory_count"] == client.stat("/t").directory_count + 1 == 2
 
 
-def test_more_replicas_than_servers_are_warned_of(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_more_replicas_than_servers_gives_a_warning(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"1")
     stored = run("put", "--replication", "5", "f", "/")
     assert stored.exit_code == 0
-    assert "5 replicas are wanted and there are 4 chunk servers" in stored.stderr
+    assert "5 replicas are requested but there are 4 chunk servers" in stored.stderr
     assert "9 replicas are wanted" in run("setrep", "9", "/f").stderr
     assert run("setrep", "4", "/f").stderr == ""
 
 
-def test_files_that_grow_or_tell_no_size_are_stored(tmp_path: Path) -> None:
+def test_growing_and_sysfs_files_are_stored(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_bytes(b"12345")
     with opened_source(log, log.stat(), is_growing=False) as opened:
@@ -792,9 +794,9 @@ def test_files_that_grow_or_tell_no_size_are_stored(tmp_path: Path) -> None:
         hole.truncate(4096)
     assert not has_true_size(made.stat())
     with opened_source(made, made.stat(), is_growing=False) as opened:
-        assert opened != made, "by its path the client would call a file of /sys changed"
+        assert opened != made, "given a path, the client would report a sysfs file as changed"
 
 
-def test_put_leaves_out_what_is_excluded(client: MemoryClient, run: Run, tree: Path) -> None:
+def test_put_skips_excluded_files(client: MemoryClient, run: Run, tree: Path) -> None:
     assert run("put", "-r", "--exclude", "sub", "--exclude", "*.jpg", "--exclude", "l*", tree, "/").exit_code == 0
     assert sorted(path for path in client.nodes if path.startswith("/tree")) == ["/tree", "/tree/a.txt"]

@@ -1,4 +1,4 @@
-"""Does the end of an upgrade say what it does before it does it, and who is missing?"""
+"""`admin finish-upgrade` warns before it acts and lists the nodes that are not ready."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ Run = Callable[..., Result]
 
 
 class Admin:
-    """Masters that know level 2 and are at level 1, unless told otherwise."""
+    """Fake masters that support feature level 2 and start at level 1."""
 
     def __init__(self) -> None:
         self.level = 1
         self.missing: tuple[str, ...] = ("master m2", "chunk server c3")
         self.error: DfsError | None = None
         self.raised = 0
-        self.asleep: list[tuple[str, ...]] = []  # masters without the raise on their disks, by answer
+        self.asleep: list[tuple[str, ...]] = []  # per reply: masters that have not persisted the new level
 
     def finish_upgrade(self, *, is_plan: bool = False) -> FinishUpgradeReply:
         if self.error is not None:
@@ -48,13 +48,13 @@ def test_missing_nodes_are_named_and_nothing_is_done(admin: Admin, run: Run) -> 
     for arguments in ([], ["--plan"]):
         result = run("admin", "finish-upgrade", *arguments)
         assert result.exit_code == 1
-        assert "cannot be finished yet: 2 nodes missing" in result.output
+        assert "cannot be finished yet: 2 nodes not ready" in result.output
         assert "  master m2\n  chunk server c3\n" in result.output
         assert "raising" not in result.output
     assert admin.raised == 0
 
 
-def test_a_plan_changes_nothing_and_says_that_there_is_no_way_back(admin: Admin, run: Run) -> None:
+def test_plan_changes_nothing_and_warns_of_irreversibility(admin: Admin, run: Run) -> None:
     admin.missing = ()
     result = run("admin", "finish-upgrade", "--plan")
     assert result.exit_code == 0
@@ -62,31 +62,31 @@ def test_a_plan_changes_nothing_and_says_that_there_is_no_way_back(admin: Admin,
     assert admin.raised == 0
 
 
-def test_finishing_says_first_what_it_means_and_is_done_once(admin: Admin, run: Run) -> None:
+def test_finish_warns_first_and_is_idempotent(admin: Admin, run: Run) -> None:
     admin.missing = ()
     result = run("admin", "finish-upgrade")
     assert result.exit_code == 0
     first, *_, last = result.output.splitlines()
-    assert "from level 1 to 2" in first
+    assert "feature level from 1 to 2" in first
     assert "no node can be rolled back" in first
     assert last == "the upgrade is finished"
     again = run("admin", "finish-upgrade")
     assert (again.exit_code, admin.raised) == (0, 1)
-    assert again.output.startswith("nothing is to be done")
+    assert again.output.startswith("nothing to do")
 
 
-def test_it_is_finished_when_every_master_has_it_on_its_disk(admin: Admin, run: Run) -> None:
+def test_upgrade_finishes_when_every_master_has_persisted_it(admin: Admin, run: Run) -> None:
     admin.missing, admin.asleep = (), [("master m3",)] * 2
     result = run("admin", "finish-upgrade")
     assert (result.exit_code, result.output.splitlines()[-1]) == (0, "the upgrade is finished")
 
 
-def test_a_master_that_sleeps_is_named_and_asking_again_goes_on(admin: Admin, run: Run) -> None:
+def test_lagging_master_is_named_and_a_retry_resumes(admin: Admin, run: Run) -> None:
     admin.missing, admin.asleep = (), [("master m3",)] * 1_000_000
     result = run("--timeout", "0.01", "admin", "finish-upgrade")
     assert result.exit_code == 1
-    assert "not finished yet: level 2 is not known to be on the disk of master m3\n" in result.output
-    assert "never with an older one" in result.output
+    assert "not finished yet: feature level 2 is not confirmed on disk by master m3\n" in result.output
+    assert "an older version would wait" in result.output
     assert json.loads(run("admin", "finish-upgrade", "--plan", "--json").output)["is_finished"] is False
     del admin.asleep[1:]
     again = run("admin", "finish-upgrade")
@@ -107,10 +107,10 @@ def test_json_has_the_same_facts(admin: Admin, run: Run) -> None:
 
 
 @pytest.mark.parametrize("error", [Unsupported("no such message"), ProtocolError("no such message")])
-def test_an_older_leader_is_told_from_a_silent_one(admin: Admin, run: Run, error: DfsError) -> None:
+def test_old_leader_is_distinguished_from_an_unreachable_one(admin: Admin, run: Run, error: DfsError) -> None:
     admin.error = error
     result = run("admin", "finish-upgrade")
     assert result.exit_code == 1
-    assert "the leader runs an older program" in result.output
+    assert "the leader runs an older version" in result.output
     admin.error = NoQuorum("no master leads")
     assert run("admin", "finish-upgrade").exit_code == 4

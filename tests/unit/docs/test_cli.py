@@ -1,4 +1,4 @@
-"""docs/reference/cli.md and the man page show the help of every verb, word for word. `make docs` writes them anew."""
+"""docs/reference/cli.md and the man page contain the current help of every command; `make docs` updates them."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import click
 
 from dfs import __version__
 from dfs.cli.group import cli
-from dfs.cli.registry import VERBS
+from dfs.cli.registry import COMMANDS
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "cli.md"
 MAN_PAGE = DOCUMENT.parent / "dfs.1"
 WIDTH = 98
-MAN_WIDTH = 76  # what `man` leaves of a terminal
+MAN_WIDTH = 76  # the text width of `man` in an 80-column terminal
 _BLOCK = re.compile(r"```text\n(Usage: dfs.*?)\n```", re.DOTALL)
-_VERB = re.compile(r"Usage: dfs((?: [a-z][a-z-]*)+)")
+_USAGE = re.compile(r"Usage: dfs((?: [a-z][a-z-]*)+)")
 
 
 def usage(*words: str, width: int = WIDTH) -> str:
@@ -31,14 +31,14 @@ def usage(*words: str, width: int = WIDTH) -> str:
     return about.get_help().rstrip()
 
 
-def verbs_of(block: str) -> list[tuple[str, ...]]:
-    return [tuple(match.split()) for match in _VERB.findall(block)]
+def commands_of(block: str) -> list[tuple[str, ...]]:
+    return [tuple(match.split()) for match in _USAGE.findall(block)]
 
 
-def every_verb() -> set[tuple[str, ...]]:
+def every_command() -> set[tuple[str, ...]]:
     found: set[tuple[str, ...]] = set()
     root = click.Context(cli)
-    for name in VERBS:
+    for name in COMMANDS:
         command = cli.get_command(root, name)
         found.add((name,))
         if isinstance(command, click.Group):
@@ -46,31 +46,31 @@ def every_verb() -> set[tuple[str, ...]]:
     return found
 
 
-def written_anew(text: str) -> str:
+def regenerated(text: str) -> str:
     def block(match: re.Match[str]) -> str:
-        usages = "\n\n".join(usage(*words) for words in verbs_of(match.group(1)))
+        usages = "\n\n".join(usage(*words) for words in commands_of(match.group(1)))
         return f"```text\n{usages}\n```"
 
     return _BLOCK.sub(block, text)
 
 
-def test_the_document_shows_every_verb_once_and_as_its_help_is() -> None:
+def test_document_has_the_current_help_of_every_command_once() -> None:
     text = DOCUMENT.read_text("utf-8")
-    assert text == written_anew(text), "run: make docs"
-    shown = [words for match in _BLOCK.findall(text) for words in verbs_of(match)]
-    assert sorted(shown) == sorted(every_verb())
+    assert text == regenerated(text), "run: make docs"
+    shown = [words for match in _BLOCK.findall(text) for words in commands_of(match)]
+    assert sorted(shown) == sorted(every_command())
 
 
 def man_page() -> str:
     lines = [
         f'.TH DFS 1 "" "dfs {__version__}"',
         ".SH NAME\ndfs \\- a distributed file system",
-        ".SH SYNOPSIS\n.B dfs\n.I VERB\n[OPTIONS] ...",
+        ".SH SYNOPSIS\n.B dfs\n.I COMMAND\n[OPTIONS] ...",
         ".SH DESCRIPTION",
         *verbatim(usage(width=MAN_WIDTH)),
-        ".SH VERBS",
+        ".SH COMMANDS",
     ]
-    for words in sorted(every_verb()):
+    for words in sorted(every_command()):
         lines += [f".SS {roff(' '.join(words))}", *verbatim(usage(*words, width=MAN_WIDTH))]
     return "\n".join(lines) + "\n"
 
@@ -83,11 +83,11 @@ def roff(text: str) -> str:
     return text.replace("\\", "\\e").replace("-", "\\-").replace("…", "...")
 
 
-def test_the_man_page_is_that_of_these_verbs() -> None:
+def test_man_page_is_up_to_date() -> None:
     assert MAN_PAGE.read_text("utf-8") == man_page(), "run: make docs"
-    assert man_page().isascii(), "man complains of other characters where the locale is C"
+    assert man_page().isascii(), "man warns about non-ASCII characters in the C locale"
 
 
 if __name__ == "__main__":
     MAN_PAGE.write_text(man_page(), "utf-8")
-    DOCUMENT.write_text(written_anew(DOCUMENT.read_text("utf-8")), "utf-8")
+    DOCUMENT.write_text(regenerated(DOCUMENT.read_text("utf-8")), "utf-8")

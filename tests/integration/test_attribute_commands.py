@@ -1,4 +1,4 @@
-"""Do people find modes, owners and links where their fingers look for them, and do put and get keep them?"""
+"""Commands for modes, owners, links and extended attributes, and their preservation by put and get."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dfs.cli.cluster.local import give_root
+from dfs.cli.cluster.local import chown_root
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
@@ -53,11 +53,11 @@ def test_a_tree_gets_modes_and_owners(client: DfsClient, run: Run) -> None:
         ("lrwxrwxrwx", "7", "9", "bin/run"),
         ("-rwx--x--x", "7", "8", "run"),
     ]
-    assert run("ls", "-l", "/tree/bin").split()[:3] == ["-", "3", "2"], "scripts find what they know"
-    assert "no mode" in run("chmod", "u+z", "/tree", code=2)
+    assert run("ls", "-l", "/tree/bin").split()[:3] == ["-", "3", "2"], "the piped format is stable"
+    assert "invalid mode" in run("chmod", "u+z", "/tree", code=2)
 
 
-def test_links_are_made_as_ln_makes_them(client: DfsClient, run: Run) -> None:
+def test_ln_behaves_like_coreutils(client: DfsClient, run: Run) -> None:
     client.put(b"1", "/ln/one", parents=True)
     run("ln", "-s", "/ln/one", "/ln/two")
     run("ln", "-s", "/ln/one", "/ln/two", code=1)
@@ -72,7 +72,7 @@ def test_links_are_made_as_ln_makes_them(client: DfsClient, run: Run) -> None:
     assert client.read_file("/ln/one")[1] == b"1"
 
 
-def test_find_deletes_no_log_that_has_its_first_records(client: DfsClient, run: Run) -> None:
+def test_find_does_not_delete_a_file_with_unsealed_records(client: DfsClient, run: Run) -> None:
     client.put(b"", "/logs/empty", parents=True)
     with client.appender("/logs/new") as appender:
         appender.append(b"line").result()
@@ -84,7 +84,7 @@ def test_find_deletes_no_log_that_has_its_first_records(client: DfsClient, run: 
     assert [status.path for status in client.list("/logs")] == ["new"]
 
 
-def test_find_takes_no_link_for_a_file(client: DfsClient, run: Run) -> None:
+def test_find_does_not_treat_a_link_as_a_file(client: DfsClient, run: Run) -> None:
     client.put(b"", "/kinds/file", parents=True)
     client.symlink("file", "/kinds/link")
     client.create_file("/kinds/pipe", NewAttributes(mode=stat.S_IFIFO | 0o600))
@@ -95,7 +95,7 @@ def test_find_takes_no_link_for_a_file(client: DfsClient, run: Run) -> None:
     assert [status.path for status in client.list("/kinds")] == ["link", "pipe"]
 
 
-def test_a_link_never_takes_the_place_of_its_file(client: DfsClient, run: Run) -> None:
+def test_link_never_replaces_its_own_target(client: DfsClient, run: Run) -> None:
     client.put(b"the only copy", "/file")
     run("ln", "-s", "file", "/link")
     assert "same file" in run("mv", "/link", "/file", code=1)
@@ -141,14 +141,14 @@ def test_put_and_get_keep_modes_and_times(run: Run, tmp_path: Path, is_tree: boo
 
 def test_the_root_belongs_to_the_user_who_runs_the_cluster(client: DfsClient) -> None:
     def owner_after(uid: int) -> tuple[int, int]:
-        give_root(client, uid, uid + 1)
+        chown_root(client, uid, uid + 1)
         return client.stat("/").uid, client.stat("/").gid
 
     assert [owner_after(uid) for uid in (0, 1000, 2000)] == [(0, 0), (1000, 1001), (1000, 1001)]
 
 
-def test_get_leaves_out_what_has_no_content(client: DfsClient, run: Run, tmp_path: Path) -> None:
+def test_get_skips_special_files(client: DfsClient, run: Run, tmp_path: Path) -> None:
     client.put(b"1", "/special/file", parents=True)
     client.create_file("/special/pipe", NewAttributes(mode=stat.S_IFIFO | 0o600))
-    assert "/special/pipe: a pipe" in run("get", "-r", "/special", "fetched")
+    assert "/special/pipe: skipped: pipes" in run("get", "-r", "/special", "fetched")
     assert [path.name for path in (tmp_path / "fetched").iterdir()] == ["file"]

@@ -1,6 +1,6 @@
-"""Does every verb do its job on a real cluster, typed as a user types it? Contents, JSON and exit codes are checked.
+"""Run each command as a subprocess against a real cluster, and check its output, JSON and exit code.
 
-Each command is a process of its own. One test walks through one room of verbs.
+Each test covers one group of related commands.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LINES = b"".join(f"line {number}\n".encode() for number in range(1, 31))
 
 
 class Shell:
-    """Types commands: `ok` wants success and returns stdout, `fails` wants a code and returns the one error line."""
+    """Runs commands: `ok` expects success and returns stdout; `fails` expects a code and returns the error line."""
 
     def __init__(self, cluster: ClusterUnderTest, user: Commands) -> None:
         self.cluster = cluster
@@ -63,7 +63,7 @@ class Shell:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with ClusterUnderTest(tmp_path_factory.mktemp("verbs"), chunk_size=CHUNK) as running:
+    with ClusterUnderTest(tmp_path_factory.mktemp("commands"), chunk_size=CHUNK) as running:
         yield running
 
 
@@ -85,7 +85,7 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def contents(root: Path) -> dict[str, bytes | None]:
-    """Return every path below with its bytes, `None` for folders."""
+    """Return the content of every path in a tree, with None for directories."""
     return {str(path.relative_to(root)): path.read_bytes() if path.is_file() else None for path in root.rglob("*")}
 
 
@@ -105,12 +105,12 @@ def test_mkdir_rmdir_cd_and_pwd_walk_the_remote_tree(shell: Shell) -> None:
     assert "not empty" in shell.fails(FAILED, "rmdir", "..")
     assert shell.ok("rmdir", "--ignore-fail-on-non-empty", "..") == ""
     shell.ok("cd", "/walk")
-    shell.ok("rmdir", "-p", "a/b", "c")  # parents as typed: what is above stays
+    shell.ok("rmdir", "-p", "a/b", "c")  # removes only the parents named in the argument
     assert shell.names() == []
     shell.ok("cd")
 
 
-def test_put_and_get_carry_trees_with_every_byte(shell: Shell, tree: Path, tmp_path: Path) -> None:
+def test_put_and_get_round_trip_a_tree(shell: Shell, tree: Path, tmp_path: Path) -> None:
     assert shell.ok("put", "-r", tree, "/").startswith("stored 4 files in 3 directories")
     assert "exists; add -f" in shell.fails(FAILED, "put", tree / "cat.jpg", "/photos")
     shell.ok("put", "-f", tree / "cat.jpg", "/photos")
@@ -129,7 +129,7 @@ def test_put_and_get_carry_trees_with_every_byte(shell: Shell, tree: Path, tmp_p
     assert contents(tmp_path / "back2") == contents(tree)
 
 
-def test_sync_keeps_trees_alike(shell: Shell, tree: Path, tmp_path: Path) -> None:
+def test_sync_makes_trees_identical(shell: Shell, tree: Path, tmp_path: Path) -> None:
     assert shell.json("sync", tree, "dfs:/synced")["file_count"] == 4
     assert shell.json("sync", tree, "dfs:///synced")["file_count"] == 0
     assert shell.json("sync", "dfs:/synced", tmp_path / "back")["file_count"] == 4
@@ -139,11 +139,11 @@ def test_sync_keeps_trees_alike(shell: Shell, tree: Path, tmp_path: Path) -> Non
     assert "dfs:" in shell.fails(USAGE, "sync", tree, "/synced")
 
 
-def test_stdin_and_stdout_stand_for_a_dash(shell: Shell, tmp_path: Path) -> None:
+def test_dash_means_stdin_or_stdout(shell: Shell, tmp_path: Path) -> None:
     shell.ok("put", "-p", "-", "/dash/big", stdin=BIG)
     assert shell.bytes("get", "/dash/big", "-") == BIG
     assert shell.bytes("cat", "/dash/big") == BIG
-    assert "under a name" in shell.fails(USAGE, "put", "-")
+    assert "needs a target name" in shell.fails(USAGE, "put", "-")
     shell.ok("append", "-", "/dash/big", stdin=b"tail")
     assert shell.bytes("tail", "-c", "8", "/dash/big") == BIG[-4:] + b"tail"
     (tmp_path / "one").write_bytes(b"1")
@@ -154,7 +154,7 @@ def test_stdin_and_stdout_stand_for_a_dash(shell: Shell, tmp_path: Path) -> None
     assert "directory" in shell.fails(FAILED, "append", tmp_path, "/dash/new")
 
 
-def test_cat_head_and_tail_print_what_their_unix_namesakes_print(shell: Shell) -> None:
+def test_cat_head_and_tail_match_the_unix_tools(shell: Shell) -> None:
     shell.ok("put", "-f", "-", "/lines", stdin=LINES)
     lines = LINES.splitlines(keepends=True)
     assert shell.bytes("head", "/lines") == b"".join(lines[:10])
@@ -168,7 +168,7 @@ def test_cat_head_and_tail_print_what_their_unix_namesakes_print(shell: Shell) -
     shell.fails(NOT_FOUND, "cat", "/nope")
     assert "directory" in shell.fails(FAILED, "cat", "/")
     half = shell.run("cat", "/nope", "/lines")
-    assert (half.returncode, half.stdout) == (NOT_FOUND, LINES)  # one that fails does not stop the others
+    assert (half.returncode, half.stdout) == (NOT_FOUND, LINES)  # a failed operand does not stop the others
 
 
 def test_ls_tree_and_find_show_the_same_tree(shell: Shell, tree: Path) -> None:
@@ -241,7 +241,7 @@ def test_test_answers_by_exit_code(shell: Shell) -> None:
     assert {question: shell.code("test", *question) for question in answers} == answers
 
 
-def test_checksums_are_those_of_the_bytes(shell: Shell, tree: Path) -> None:
+def test_checksums_match_the_content(shell: Shell, tree: Path) -> None:
     shell.ok("put", "-f", tree / "cat.jpg", "/summed")
     assert shell.ok("checksum", "/summed") == f"{crc32c(BIG):08x}  /summed\n"
     (facts,) = shell.json("checksum", "--sha256", "/summed")
@@ -302,7 +302,7 @@ def test_rm_fills_the_trash_and_undelete_and_expunge_empty_it(shell: Shell, tree
     assert shell.json("trash") == []
 
 
-def test_hdfs_names_mean_the_same(shell: Shell, tree: Path, tmp_path: Path) -> None:
+def test_hdfs_aliases_work(shell: Shell, tree: Path, tmp_path: Path) -> None:
     shell.ok("-mkdir", "-p", "/hdfs/in")
     shell.ok("-copyFromLocal", tree, "/hdfs/in")
     shell.ok("appendToFile", "-", "/hdfs/in/photos/notes.txt", stdin=b"more\n")
@@ -322,7 +322,7 @@ def test_hdfs_names_mean_the_same(shell: Shell, tree: Path, tmp_path: Path) -> N
     assert shell.code("test", "-e", "/hdfs") == 1
 
 
-def test_status_config_and_help_tell_what_they_should(shell: Shell, tmp_path: Path) -> None:
+def test_status_config_and_help_output(shell: Shell, tmp_path: Path) -> None:
     wait_until(lambda: shell.code("status") == 0, 60, "all is well (a busy machine may be late with a heartbeat)")
     status = json.loads(shell.run("status", "--json").stdout)
     assert (status["health"], len(status["masters"]), len(status["chunk_servers"])) == ("healthy", 3, 4)
@@ -340,19 +340,18 @@ def test_status_config_and_help_tell_what_they_should(shell: Shell, tmp_path: Pa
     shell.fails(CONFIG, "--config", tmp_path / "nothing.ini", "ls")
 
 
-def documented_keys(verb: str) -> set[str]:
-    """Return the words in code style that the section 'JSON' of docs/reference/cli.md has for a
-    verb; of paths by default."""
+def documented_keys(command: str) -> set[str]:
+    """Return the JSON keys that docs/reference/cli.md documents for a command (default: those of a path)."""
     section = re.search(r"^## JSON$(.+?)^## ", DOCUMENT.read_text("utf-8"), re.MULTILINE | re.DOTALL)
     assert section is not None
-    paths, _, verbs = section.group(1).partition("| verb |")
-    for names, keys in re.findall(r"^\| (`.+?) \| (.+) \|$", verbs, re.MULTILINE):
-        if f"`{verb}`" in names and "as above" not in keys:
+    paths, _, commands = section.group(1).partition("| command |")
+    for names, keys in re.findall(r"^\| (`.+?) \| (.+) \|$", commands, re.MULTILINE):
+        if f"`{command}`" in names and "as above" not in keys:
             return set(_CODE.findall(keys))
     return {name for names in re.findall(r"^\| (`.+?) \|", paths, re.MULTILINE) for name in _CODE.findall(names)}
 
 
-def test_the_page_names_every_key_of_json(shell: Shell, tmp_path: Path) -> None:
+def test_every_json_key_is_documented(shell: Shell, tmp_path: Path) -> None:
     shell.run("put", "-p", "-", "/keys/a", stdin=LINES)
     shell.ok("ln", "-s", "a", "/keys/link")
     (tmp_path / "a").write_bytes(LINES)
@@ -367,19 +366,19 @@ def test_the_page_names_every_key_of_json(shell: Shell, tmp_path: Path) -> None:
     for line in lines:
         said = shell.run(*line.split(), "--json").stdout
         found = json.loads(said) if said else {}
-        verb = " ".join(line.split()[: 2 if line.startswith(("admin", "snapshot", "quota", "trash")) else 1])
+        command = " ".join(line.split()[: 2 if line.startswith(("admin", "snapshot", "quota", "trash")) else 1])
         for one in found if isinstance(found, list) else [found]:
-            assert set(one) <= documented_keys(verb), line
+            assert set(one) <= documented_keys(command), line
 
 
-def test_exit_codes_tell_a_silent_cluster_from_one_that_refuses(shell: Shell, tmp_path: Path) -> None:
+def test_exit_codes_distinguish_unreachable_from_refused(shell: Shell, tmp_path: Path) -> None:
     text = shell.cluster.config_path.read_text(encoding="utf-8")
     (tmp_path / "other.secret").write_text("0" * 64, encoding="ascii")
     (tmp_path / "other.secret").chmod(0o600)
     stranger = tmp_path / "stranger.ini"
     stranger.write_text(text.replace("cluster.secret", str(tmp_path / "other.secret")), encoding="utf-8")
     shell.fails(REFUSED, "--config", stranger, "ls", "/")
-    dead = tmp_path / "dead.ini"  # port 9 of loopback: nobody listens
+    dead = tmp_path / "dead.ini"  # nothing listens on loopback port 9
     dead.write_text(
         "[cluster]\nname = test\nsecret_file = other.secret\nrun_dir = run\n"
         "[master:m1]\naddress = 127.0.0.1:9\nraft_address = 127.0.0.1:10\ndata_dir = m1\n"
