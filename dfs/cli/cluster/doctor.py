@@ -122,9 +122,9 @@ def _unstarted() -> ClusterConfig | None:
 
 
 def _unstarted_finding(config: ClusterConfig) -> Finding:
-    """Report that no cluster is selected, and what prevents `dfs up` from starting the default one."""
+    """Report that no cluster is known, and what prevents `dfs up` from starting the default one."""
     obstacle = LocalCluster(config).obstacle()
-    what = "no cluster is selected: `dfs up` has not started this one" + (f": {obstacle}" if obstacle else "")
+    what = "no cluster is known: `dfs up` has not started this one" + (f": {obstacle}" if obstacle else "")
     why = "commands use the last cluster started by `dfs up`, or the one given by --config, DFS_CONFIG or `dfs config`"
     todo = f"{'fix the problem above, then run ' if obstacle else ''}`dfs up`"
     return fail("config", str(config.source), what, why, todo)

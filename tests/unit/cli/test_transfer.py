@@ -455,7 +455,7 @@ def test_empty_local_path_is_not_the_current_directory(client: MemoryClient, run
     client.put(io.BytesIO(b"x"), "/x")
     for line in (("put", "-r", "", "/"), ("put", "", "/"), ("get", "/x", "")):
         result = run(*line)
-        assert (result.exit_code, "is empty" in result.stderr) == (2, True)
+        assert (result.exit_code, "is an empty string" in result.stderr) == (2, True)
 
 
 def test_repack_says_what_it_moved(client: MemoryClient, run: Run) -> None:
@@ -772,7 +772,7 @@ def test_more_replicas_than_servers_gives_a_warning(client: MemoryClient, run: R
     stored = run("put", "--replication", "5", "f", "/")
     assert stored.exit_code == 0
     assert "5 replicas are requested but there are 4 chunk servers" in stored.stderr
-    assert "9 replicas are wanted" in run("setrep", "9", "/f").stderr
+    assert "9 replicas are requested" in run("setrep", "9", "/f").stderr
     assert run("setrep", "4", "/f").stderr == ""
 
 
