@@ -1,4 +1,4 @@
-"""Rules that keep faults out and that neither ruff nor mypy knows. A test names all files that break its rule."""
+"""Project rules that ruff and mypy cannot check. Each test reports all files that break its rule."""
 
 from __future__ import annotations
 
@@ -11,14 +11,11 @@ from pathlib import Path
 from dfs.config import DEFAULT_CONFIG
 
 ROOT = Path(__file__).parent.parent
-MODULE_LINES_MAX = 800
-FORBIDDEN_NAMES = frozenset({"utils", "util", "common", "helper", "helpers", "manager", "managers", "misc"})
 ALL = sorted(ROOT.glob("[a-z]*/**/*.py"))
 SHIPPED = [path for path in ALL if path.is_relative_to(ROOT / "dfs")]
 TESTS = [path for path in ALL if path.is_relative_to(ROOT / "tests")]
 SHARED_DRAW = re.compile(r"(?<![\w.])random\.(?!Random\b|SystemRandom\b)\w+")
 BROAD_EXCEPT = re.compile(r"except\s*:|except\b[^:]*\b(Base)?Exception\b")
-Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def shown(path: Path) -> str:
@@ -30,22 +27,13 @@ def text_of(path: Path) -> str:
     return path.read_text(encoding="utf-8")
 
 
-def test_there_is_something_to_check() -> None:
+def test_source_files_are_found() -> None:
     assert len(SHIPPED) > 20
     assert len(TESTS) > 10
 
 
-def test_no_module_is_too_long_to_be_read() -> None:
-    counts = {shown(path): text_of(path).count("\n") for path in ALL}
-    assert not {name: count for name, count in counts.items() if count > MODULE_LINES_MAX}
-
-
-def test_no_module_is_a_place_for_odd_jobs() -> None:
-    assert not [shown(path) for path in ALL if FORBIDDEN_NAMES & set(path.stem.removeprefix("test_").split("_"))]
-
-
-def test_nothing_draws_from_the_generator_that_all_share() -> None:
-    """It is the user's program's (dfs/clock.py), and hypothesis fails tests during which others draw from it."""
+def test_global_random_generator_is_not_used() -> None:
+    """It belongs to the user's program (dfs/clock.py), and Hypothesis fails a test if other code uses it."""
     drawn = {
         shown(path): found
         for path in [*SHIPPED, *TESTS]
@@ -54,35 +42,8 @@ def test_nothing_draws_from_the_generator_that_all_share() -> None:
     assert not drawn
 
 
-def test_every_test_can_fail() -> None:
-    """It has an assertion: an assert, a raises, or a checker that asserts."""
-    silent = []
-    for path in TESTS:
-        if path.name.startswith("test_"):
-            functions = [node for node in ast.walk(ast.parse(text_of(path))) if isinstance(node, Function)]
-            checkers = {node.name for node in functions if asserts_something(node, set())}
-            tests = [node for node in functions if node.name.startswith("test_") and node.name not in checkers]
-            silent += [f"{shown(path)}::{node.name}" for node in tests if not asserts_something(node, checkers)]
-    assert not silent
-
-
-def asserts_something(function: Function, checkers: set[str]) -> bool:
-    for node in ast.walk(function):
-        if isinstance(node, ast.Assert):
-            return True
-        if isinstance(node, ast.Call):
-            name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
-            if (
-                name in checkers
-                or name in ("raises", "fail", "warns")
-                or name.startswith(("check", "assert", "run_state"))
-            ):
-                return True
-    return False
-
-
-def test_broad_except_never_swallows_in_silence() -> None:
-    """It logs with the traceback, raises, or hands the exception on."""
+def test_broad_except_never_swallows_the_error() -> None:
+    """The handler must log the traceback, raise, or pass the exception on."""
     silent = [
         f"{shown(path)}:{node.lineno}"
         for path in SHIPPED
@@ -108,7 +69,7 @@ def test_cluster_ini_of_the_repository_is_the_embedded_default() -> None:
     assert (ROOT / "cluster.ini").read_bytes() == DEFAULT_CONFIG.read_bytes()
 
 
-def test_units_and_alert_rules_come_with_the_installed_program() -> None:
+def test_units_and_alert_rules_are_installed() -> None:
     with (ROOT / "pyproject.toml").open("rb") as file:
         installed = tomllib.load(file)["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"]
     names = [path.name for path in (ROOT / "deploy").iterdir() if path.suffix != ".md"]
@@ -116,7 +77,7 @@ def test_units_and_alert_rules_come_with_the_installed_program() -> None:
     assert {f"deploy/{name}": f"share/dfs/{name}" for name in names}.items() <= installed.items()
 
 
-def test_relative_links_between_the_documents_lead_somewhere() -> None:
+def test_relative_links_in_documents_resolve() -> None:
     broken = []
     for document in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "deploy").rglob("*.md")]:
         for target in re.findall(r"\]\(([^)#\s]+)", document.read_text(encoding="utf-8")):

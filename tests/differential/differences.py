@@ -18,6 +18,6 @@ def seeds(count: int) -> list[int]:
 def intended(difference: str) -> bool:
     """Mark a place where a test tolerates or avoids a row of docs/reference/differences.md.
 
-    test_differences.py checks that the marks and the rows of that table correspond.
+    tests/unit/docs/test_differences.py checks that the marks and the rows of that table correspond.
     """
     return bool(difference)
