@@ -256,7 +256,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     from dfs.master.export import export_lines
     from dfs.master.raft_state import MasterState
     from dfs.raft.checkpoint import read_pieces, verify_checkpoint
-    from dfs.raft.folder import read_folder
+    from dfs.raft.directory import read_folder
 
     file = "-" if is_stdout(file) else file
     if file != "-":
@@ -266,9 +266,11 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
         raise LocalError(f"{file!r} exists; add -f to replace it")
     with contextlib.ExitStack() as stack:
         if data_dir is None:
-            folder = Path(file).parent if is_file else None
+            directory = Path(file).parent if is_file else None
             try:
-                fetched = stack.enter_context(tempfile.TemporaryFile(dir=folder))  # unlinked, so nothing is left behind
+                fetched = stack.enter_context(
+                    tempfile.TemporaryFile(dir=directory)
+                )  # unlinked, so nothing is left behind
             except OSError as error:
                 raise local_error(error, "create", file) from None
             cli.client.admin.fetch_state(cast(BinaryIO, fetched))

@@ -152,7 +152,7 @@ def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
 
 def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     client = cli.client
-    masters, silent, asked_ms = ask_masters(client, config)
+    masters, unresponsive, asked_ms = ask_masters(client, config)
     if not masters and (hint := cli.way_to_own_cluster()):
         what = "no master answers, but this machine has its own cluster"
         yield warn("config", str(cli.settings_path), what, "commands use the cluster in your settings", hint)
@@ -169,13 +169,13 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
             if pong.error is None or name not in excused
         }
         yield from judge_nodes(answers, __version__, last_words)
-        told = [name for name, answer in answers.items() if answer.error is not None]
-        last_words = {name: words for name, words in last_words.items() if name not in told}
+        reported = [name for name, answer in answers.items() if answer.error is not None]
+        last_words = {name: words for name, words in last_words.items() if name not in reported}
         rafts = _reach({master.name: master.raft_address for master in config.masters})
     if unlisted:
         yield judge_old_config(unlisted, "the settings" if config is None else str(config.source))
     else:
-        yield from judge_masters(masters, {one.name: one.error for one in silent}, rafts, last_words)
+        yield from judge_masters(masters, {one.name: one.error for one in unresponsive}, rafts, last_words)
         if not any(master.role == "leader" for master in masters):
             yield from judge_folders(masters, config)
             return

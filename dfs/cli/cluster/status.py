@@ -82,7 +82,7 @@ class Health:
     """
 
     masters: Sequence[MasterStatus]
-    silent: Sequence[UnresponsiveMaster]
+    unresponsive: Sequence[UnresponsiveMaster]
     cluster: GetClusterStatusReply | None
     error: DfsError | None
     clocks: Sequence[WrongClock]
@@ -93,25 +93,29 @@ class Health:
     def ask(cls, client: DfsClient, config: ClusterConfig | None) -> Health:
         """Query each master for its own status, and the leader for the cluster status."""
         last_words = last_words_here(config)
-        masters, silent, asked_ms = ask_masters(client, config)
+        masters, unresponsive, asked_ms = ask_masters(client, config)
         cluster, error = None, None
-        if silent and not any(master.leader for master in masters):
-            error = _cause(masters, silent)
+        if unresponsive and not any(master.leader for master in masters):
+            error = _cause(masters, unresponsive)
         else:
             try:
                 cluster = client.cluster_status()
             except DfsError as caught:
                 error = caught
         if cluster is not None and not any(master.role == "leader" for master in masters):  # a leader was just elected
-            masters, silent, asked_ms = ask_masters(client, config)
+            masters, unresponsive, asked_ms = ask_masters(client, config)
         clocks = wrong_clocks(masters, asked_ms, () if cluster is None else cluster.servers)
-        return cls(masters, silent, cluster, error, clocks, config, last_words)
+        return cls(masters, unresponsive, cluster, error, clocks, config, last_words)
 
     @property
     def problems(self) -> list[str]:
         """The descriptions of all current problems; empty if the cluster is healthy."""
-        if self.cluster is None and not self.masters and not any(silent.is_refusal for silent in self.silent):
-            way = way_to_start(silent.address for silent in self.silent)
+        if (
+            self.cluster is None
+            and not self.masters
+            and not any(unresponsive.is_refusal for unresponsive in self.unresponsive)
+        ):
+            way = way_to_start(unresponsive.address for unresponsive in self.unresponsive)
             return [f"no master answers; are they running ({way})? Run `dfs doctor` for details"]
         return list(self._find_problems())
 
@@ -146,8 +150,8 @@ class Health:
         yield from (_clock_text(clock) for clock in self.clocks if clock.is_bad)
 
     def _find_master_problems(self) -> Iterator[str]:
-        for silent in self.silent:
-            yield f"master {silent.name} {'refuses this client' if silent.is_refusal else 'does not answer'}"
+        for unresponsive in self.unresponsive:
+            yield f"master {unresponsive.name} {'refuses this client' if unresponsive.is_refusal else 'does not answer'}"
         for master in self.masters:
             if master.role in ("joining", "stopped"):
                 yield f"master {master.name} is {master.role}, without a vote"
@@ -169,9 +173,9 @@ class Health:
         known = {server.info.name for server in self.cluster.servers}
         sections = () if self.config is None else self.config.chunk_servers
         if missing := [server.name for server in sections if server.name not in known]:
-            who = count_text(len(missing), "chunk server of cluster.ini is", "chunk servers of cluster.ini are")
+            subject = count_text(len(missing), "chunk server of cluster.ini is", "chunk servers of cluster.ini are")
             names = ", ".join(missing[:NAMES_MAX]) + (", …" if len(missing) > NAMES_MAX else "")
-            found.append(f"servers: {who} not in the cluster: {names}; start them, or remove them from cluster.ini")
+            found.append(f"servers: {subject} not in the cluster: {names}; start them, or remove them from cluster.ini")
         if self.cluster.stray_count and not state_findings.is_state_missing(self.cluster):
             found.append(f"strays: {state_findings.kept_text(self.cluster)}: {state_findings.WAY_OUT_OF_SOME}")
         return found
@@ -179,7 +183,7 @@ class Health:
     @property
     def reasons(self) -> dict[str, str]:
         """The locally known reason for each absent node, by name."""
-        away = [silent.name for silent in self.silent if not silent.is_refusal]
+        away = [unresponsive.name for unresponsive in self.unresponsive if not unresponsive.is_refusal]
         is_led = any(master.leader for master in self.masters)
         away += [master.name for master in self.masters if not is_led or master.role not in ("leader", "follower")]
         if self.cluster is not None and self.config is not None:
@@ -215,8 +219,8 @@ class Health:
             numbers = str(master.term), str(master.applied)
             rows.append((master.name, master.role, *numbers, master.leader or "-", duration_text(master.uptime_s)))
         rows += [
-            (silent.name, "refuses us" if silent.is_refusal else "unreachable", "-", "-", "-", "-")
-            for silent in self.silent
+            (unresponsive.name, "refuses us" if unresponsive.is_refusal else "unreachable", "-", "-", "-", "-")
+            for unresponsive in self.unresponsive
         ]
         yield from table(rows, (2, 3))
         yield ""
@@ -238,8 +242,8 @@ class Health:
             for master in self.masters
         ]
         masters += [
-            {**fields(silent, "name address"), "is_reachable": False, "error": silent.error.message}
-            for silent in self.silent
+            {**fields(unresponsive, "name address"), "is_reachable": False, "error": unresponsive.error.message}
+            for unresponsive in self.unresponsive
         ]
         value = {"health": self.verdict, **fields(self, "problems notes reasons"), "masters": masters}
         if self.cluster is None:
@@ -268,20 +272,20 @@ def ask_masters(
     answers = client.master_statuses()
     asked_ms = begun_ms, SYSTEM_CLOCK.wall_ms()
     masters = [answer for answer in answers if isinstance(answer, MasterStatus)]
-    silent = [
+    unresponsive = [
         UnresponsiveMaster(names.get(answer[0], answer[0]), *answer)
         for answer in answers
         if not isinstance(answer, MasterStatus)
     ]
-    return sorted(masters, key=lambda m: m.name), sorted(silent, key=lambda m: m.name), asked_ms
+    return sorted(masters, key=lambda m: m.name), sorted(unresponsive, key=lambda m: m.name), asked_ms
 
 
-def _cause(masters: Sequence[MasterStatus], silent: Sequence[UnresponsiveMaster]) -> DfsError:
+def _cause(masters: Sequence[MasterStatus], unresponsive: Sequence[UnresponsiveMaster]) -> DfsError:
     """Return the error that explains the missing leader, preferring a rejection if no master accepted the client."""
-    refusals = [master.error for master in silent if master.is_refusal]
+    refusals = [master.error for master in unresponsive if master.is_refusal]
     if refusals and not masters:
         return refusals[0]
-    known = count_text(len(masters) + len(silent), "master")
+    known = count_text(len(masters) + len(unresponsive), "master")
     return NoQuorum(f"{len(masters)} of {known} {'answers' if len(masters) == 1 else 'answer'} and there is no leader")
 
 

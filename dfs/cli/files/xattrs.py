@@ -59,7 +59,7 @@ def getfattr_command(
 ) -> None:
     """List the extended attributes of PATHS."""
     failures = cli.failures()
-    told = []
+    results = []
     for operand in operands(cli, paths, failures):
         with failures.catch():
             xattrs = {known: cli.client.getxattr(operand.path, known) for known in cli.client.listxattr(operand.path)}
@@ -69,7 +69,7 @@ def getfattr_command(
                 xattrs = {name: xattrs[name]}
             if as_json:
                 values = {known: base64.b64encode(value).decode() for known, value in xattrs.items()}
-                told.append({"path": operand.path, "xattrs": values})
+                results.append({"path": operand.path, "xattrs": values})
             elif only_values:
                 for value in xattrs.values():
                     sys.stdout.buffer.write(value)
@@ -80,7 +80,7 @@ def getfattr_command(
                     output.line(output.display(known) + (f"={shown_value(value)}" if has_values else ""))
                 output.line()
     if as_json:
-        output.print_json(told)
+        output.print_json(results)
     failures.finish()
 
 
