@@ -264,19 +264,19 @@ def _explain_wait(dead: Sequence[ServerStatus], never: int, candidates: Sequence
     where = f"to {_listed(candidates, 'or')}"
     for server in dead:
         downtime_s = server.heartbeat_age_s if server.heartbeat_age_s >= 0 else facts.report.leading_s
-        name, downtime = server.info.name, duration_text(downtime_s)
+        name, age = server.info.name, duration_text(downtime_s)
         if server.mode == "maintenance":
             what = "until then, its replica still counts and is not re-replicated"
             yield f"Next: {name} is in maintenance until {output.local_time(server.mode_until_ms)}: {what}."
         elif downtime_s < after_s:
             when = f"after {duration_text(after_s)}, in about {duration_text(after_s - downtime_s)}"
             yield (
-                f"Next: {name} has been unresponsive for {downtime}; its replicas are copied {where} {when}."
+                f"Next: {name} has been unresponsive for {age}; its replicas are copied {where} {when}."
                 " If it returns before then, its replica counts again immediately."
             )
         else:
             why = f"longer than {duration_text(after_s)} (repair_after)"
-            yield f"Next: {name} has been unresponsive for {downtime}, {why}: its replica is queued for copying {where}."
+            yield f"Next: {name} has been unresponsive for {age}, {why}: its replica is queued for copying {where}."
     if never > 0:
         yield f"Next: {count_text(never, 'replica is', 'replicas are')} queued for copying {where}."
 

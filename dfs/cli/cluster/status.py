@@ -151,7 +151,8 @@ class Health:
 
     def _find_master_problems(self) -> Iterator[str]:
         for unresponsive in self.unresponsive:
-            yield f"master {unresponsive.name} {'refuses this client' if unresponsive.is_refusal else 'does not answer'}"
+            problem = "refuses this client" if unresponsive.is_refusal else "does not answer"
+            yield f"master {unresponsive.name} {problem}"
         for master in self.masters:
             if master.role in ("joining", "stopped"):
                 yield f"master {master.name} is {master.role}, without a vote"
