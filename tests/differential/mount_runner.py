@@ -213,8 +213,7 @@ class Run:
         may_lag = len(self._case.mounts) > 1 and step.name in ("flock", "lock") and intended("mount-remote-unlock")
         found = _poll(lambda: self._mounted[step.process].run(step), expected, self._wait_s if may_lag else 0.0)
         line = f"[{step.process} {USERS[uid]} on {self._case.mounts[mount]}] {step}"
-        is_noop = step.name == "chown" and step.arguments[1:] == (-1, -1) and (expected, found) == ("EPERM", None)
-        if found != expected and not (is_noop and intended("mount-chown-noop")):
+        if found != expected:
             raise DifferenceError(step.name, [*self._lines, line, f"  local: {expected}", f"  mount: {found}"])
         self._lines.append(line if expected is None else f"{line} = {expected}")
 
@@ -265,6 +264,12 @@ class Run:
                 return intended("mount-unlinked-size")
         if step.name in ("rename", "unlink", "rmdir", "sh") and self._affects_remote_descriptor(step, files):
             return intended("mount-remote-rename")
+        if step.name in ("chown", "lchown") and step.arguments[1:] == (-1, -1):
+            mode = self._local[step.process].call("stat_field", step.arguments[0], "st_mode")
+            return isinstance(mode, int) and bool(mode & (stat.S_ISUID | stat.S_ISGID)) and intended("mount-chown-noop")
+        if step.name == "fallocate" and step.arguments[0] in files and step.arguments[1] != "0":
+            # Local file systems disagree on whether a hole past the end of the file changes its mtime.
+            return step.arguments[2] >= files[step.arguments[0]][1].st_size
         return False
 
     def _affects_remote_descriptor(self, step: Step, files: dict[str, Any]) -> bool:
