@@ -199,7 +199,7 @@ def test_a_run_is_refused_where_a_users_file_is_at_risk(cluster: ClusterUnderTes
         finally:
             client.delete("/precious", skip_trash=True)
     assert "destroy" in chaos(environ, REFUSED, "run", "--yes", "--fault", "wipe-server")
-    assert "nobody is there to be asked" in chaos(environ, REFUSED, "run", "--fault", "kill-leader")
+    assert "no terminal to ask for confirmation" in chaos(environ, REFUSED, "run", "--fault", "kill-leader")
 
 
 def test_daemons_are_broken_through_systemd_by_the_commands_that_the_plan_shows(

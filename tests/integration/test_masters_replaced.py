@@ -143,9 +143,9 @@ def test_admin_verbs_show_the_masters_and_hand_the_leadership_over(cluster: Clus
     old = next(master["name"] for master in shown if master["role"] == "leader")
     target = next(master["name"] for master in shown if master["role"] == "follower")
     done = cluster.run_cli("admin", "transfer-leader", target)
-    assert done.stdout.decode().startswith(f"{target} leads instead of {old}, after "), done.stderr
+    assert done.stdout.decode().startswith(f"leadership transferred from {old} to {target} in "), done.stderr
     assert cluster.leader() == target
-    assert cluster.run_cli("admin", "transfer-leader", target).stdout.decode() == f"{target} leads already\n"
+    assert cluster.run_cli("admin", "transfer-leader", target).stdout.decode() == f"{target} is already the leader\n"
     back = cluster.run_cli("admin", "transfer-leader", "--json")
     assert back.returncode == 0, back.stderr
     assert json.loads(back.stdout)["old_leader"] == target

@@ -45,7 +45,7 @@ def test_an_ordinary_session_works(folders: Folders) -> None:
 
 def test_a_file_that_is_moved_into_the_cluster_onto_itself_stays(folders: Folders) -> None:
     (folders.first / "only").write_text("copy")
-    with pytest.raises(AssertionError, match="'/only' itself, seen in a mounted folder"):
+    with pytest.raises(AssertionError, match="'/only' are the same file, accessed through a mount"):
         folders.dfs("moveFromLocal", "-f", str(folders.first / "only"), "/only")
     assert folders.dfs("cat", "/only") == "copy"
     folders.dfs("moveFromLocal", str(folders.first / "only"), "/moved")

@@ -392,7 +392,9 @@ def test_snapshots_are_typed(run: Run, client: DfsClient) -> None:
     diff = run("snapshot", "diff", "/shots", "monday").output
     assert diff == "M  g\nR  d/f -> g\n"
     restored = run("snapshot", "restore", "/shots", "monday").output
-    assert restored.startswith("restored /shots from snapshot monday; what was there is in snapshot before-restore-2")
+    assert restored.startswith(
+        "restored /shots from snapshot monday; the previous state is in snapshot before-restore-2"
+    )
     assert fetched(client, "/shots/d/f") == b"first"
     assert len(json.loads(run("snapshot", "ls", "/shots", "--json").output)) == 3
     assert "monday" in run("snapshot", "ls", "-h").output
