@@ -463,6 +463,7 @@ class Loader:
             node.mtime_rest_ns = NANOSECONDS[full.mtime_rest_ns]
             if isinstance(node, File):
                 node.link_count = full.extra_links + 1
+                self.parts.namespace.has_hard_links |= bool(full.extra_links)
         if row.depth:
             check_name(row.name)
             _require(self.last_names[-1] < row.name, "directory entries are out of order")

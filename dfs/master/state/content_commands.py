@@ -135,7 +135,7 @@ def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether
     found: set[str] = set()
     for file in command.files:
         directory = file.path.rpartition("/")[0]
-        if directory in found and not (parts.is_indexed and _has_links(parts, file.path)):
+        if directory in found and not (parts.namespace.has_hard_links and _has_links(parts, file.path)):
             continue
         try:
             parts.namespace.locate(file.path, parents=command.parents)

@@ -237,6 +237,7 @@ class Namespace:
         self.next_id = FIRST_ID  # one counter for inodes and versions, so that new content never reuses a version
         self.index: InodeIndex | None = None  # None before feature level 3
         self.adopt: Callable[[Directory, str, Node], None] | None = None  # set while the index is being built
+        self.has_hard_links = False  # until one exists, batches skip looking for them
         self.changes: list[tuple[int, str, int]] = []  # by the current command, as in `FollowChangesReply.inodes`
 
     def allocate_id(self) -> int:
@@ -407,7 +408,7 @@ class Namespace:
         """Make the vacant path `target` a hard link to the file at `source`."""
         assert isinstance(source.node, File), "only a file can have hard links"
         file = self.sharing.clone_file(source.node)
-        file.ctime_us = now_us
+        file.ctime_us, self.has_hard_links = now_us, True
         self.link(target, file, now_us)
         target.aliases = [source, *source.aliases]
         self.changed(target)

@@ -79,11 +79,12 @@ def followed(parts: StateParts, message: MessageT) -> MessageT:
 
     Raise `LinkLoop`, `NotFound`, `Conflict` (an inode no longer exists) or `Overloaded` (a path is being restored).
     """
-    if not parts.has_links and parts.level < LEVEL_INODES:
-        return message
+    is_plain = not parts.has_links and parts.restore is None  # fast path: only an inode needs resolving
     changes: dict[str, Any] = {}
     for field, follows in _FOLLOWED.get(type(message), {}).items():
         value = getattr(message, field)
+        if is_plain and not (value.startswith(INODE_MARK) if isinstance(value, str) else _has_inode_path(value)):
+            continue
         is_followed = not getattr(message, follows) if isinstance(follows, str) else follows
         if isinstance(value, str):
             found: Any = resolve(parts, message, field, value, is_followed)
@@ -94,6 +95,10 @@ def followed(parts: StateParts, message: MessageT) -> MessageT:
         if found != value:
             changes[field] = found
     return msgspec.structs.replace(message, **changes) if changes else message
+
+
+def _has_inode_path(items: tuple[str | PackedFile, ...]) -> bool:
+    return any((item if isinstance(item, str) else item.path).startswith(INODE_MARK) for item in items)
 
 
 def resolve(parts: StateParts, message: m.Message, field: str, path: str, is_followed: bool) -> str:

@@ -160,7 +160,7 @@ def test_deleted_directory_takes_no_entries():
 
 def test_change_feed_names_entries_and_inodes():
     master, seen = Master(), []
-    master.state.on_inode_change = lambda session, changes: seen.extend(changes)
+    master.state.on_inode_change = lambda _session, changes: seen.extend(changes)
     inode = master.put("/a").inode
     master.do(m.Rename, "/a", "/b")
     assert seen == [(1, "a", inode), (1, "a", inode), (1, "b", inode), (0, "", inode)]
@@ -378,6 +378,12 @@ def test_migration_retires_a_duplicate_inode():
     assert master.state.find_files(m.FindFiles((m.SeenFile("/d/g", (inode,)),))).paths == (None,)
 
 
+OPERATIONS = (
+    *("mkdir", "put", "put", "write", "chmod", "link", "link", "rename", "swap"),
+    *("rm", "undelete", "snap", "restore", "open", "time"),
+)
+
+
 @dataclass(eq=False)
 class Node:
     """A file (`entries` is None) or a directory of the model."""
@@ -419,9 +425,7 @@ class Model:
         is_file, is_indexed = node is not None and node.entries is None, master.state.is_indexed
         is_nested = f"{other}/".startswith(f"{path}/") or f"{path}/".startswith(f"{other}/")
         can_replace = target is None or (is_file and target.entries is None)
-        match self.rng.choice(
-            ["mkdir", "put", "put", "write", "chmod", "link", "link", "rename", "swap", "rm", "undelete", "snap", "restore", "open", "time"]
-        ):
+        match self.rng.choice(OPERATIONS):
             case "mkdir" if node is None:
                 master.do(m.MakeDirectory, path)
                 entries[name] = Node({})
@@ -512,13 +516,30 @@ class Model:
                 assert len(pairs) == len({inode for inode, _ in pairs}) == len(set(files.values()))
 
 
+def make_duplicates(model):
+    """At level 2, move entries aside and restore them, which duplicates the inodes of whole subtrees."""
+    master = model.master
+    master.do(m.CreateSnapshot, "/", "before")
+    model.snapshots["before"] = copy.deepcopy(model.root)
+    for number, (path, _) in enumerate(model.rng.choices(list(model.walk()), k=4) if model.root.entries else ()):
+        entries, name = model.slot(path)
+        if entries is not None and name in entries:
+            master.do(m.Rename, path, f"/{number}")
+            model.root.entries[str(number)] = entries.pop(name)
+            model.restore("before", path)
+            if model.rng.random() < 0.3:
+                master.do(m.Delete, f"/{number}", True)
+                del model.root.entries[str(number)]
+
+
 def run_history(seed, *, reloads):
     """Run random commands at level 2, upgrade, and continue while the index is built and afterwards."""
     rng = Random(seed)
     model = Model(Master(LEVEL_ATTRIBUTES, reloads=reloads), rng)
-    upgrade_at = rng.choice([0, 80, 120])
+    upgrade_at = rng.choice([0, 40, 80, 120])
     for number in range(250):
         if number == upgrade_at:
+            make_duplicates(model)
             model.master.apply(RaiseLevel(LEVEL))
         model.step()
         model.check()
