@@ -264,6 +264,8 @@ class Run:
                 return intended("mount-unlinked-size")
         if step.name in ("rename", "unlink", "rmdir", "sh") and self._affects_remote_descriptor(step, files):
             return intended("mount-remote-rename")
+        if step.name == "write_and_fsync" and len(self._case.mounts) > 1:
+            return intended("mount-log-size")
         if step.name in ("chown", "lchown") and step.arguments[1:] == (-1, -1):
             mode = self._local[step.process].call("stat_field", step.arguments[0], "st_mode")
             return isinstance(mode, int) and bool(mode & (stat.S_ISUID | stat.S_ISGID)) and intended("mount-chown-noop")
