@@ -1,50 +1,50 @@
-# Alerts for Prometheus on the metrics of dfs (docs/reference/metrics.md). Load it with `rule_files` in prometheus.yml.
-# `job="dfs"` must be the name of the scrape job; severity: page = wake somebody up, ticket = within a day.
+# Prometheus alerting rules for dfs (docs/reference/metrics.md). Load this file with `rule_files` in prometheus.yml.
+# The scrape job must be named "dfs". Severity "page" needs immediate action; "ticket" needs action within a day.
 
 groups:
   - name: dfs
     rules:
-      # --- bytes in danger
+      # --- data at risk
       - alert: DfsChunksMissing
         expr: max(dfs_chunks_missing) > 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} chunks have no live replica: their files cannot be read"
-          action: "dfs fsck names the files, dfs explain FILE the servers to bring back"
+          summary: "{{ $value }} chunks have no live replica, so their files are unreadable"
+          action: "Run dfs fsck / to list the files, and dfs explain FILE to find the servers to restart"
       - alert: DfsChunksWithOneReplica
         expr: max(dfs_chunks_by_live_replicas{replicas="1"}) > 0 and max(dfs_chunks_under_replicated) > 0
         for: 15m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} chunks are down to one live replica and are not repaired"
-          action: "dfs explain FILE says what repair waits for; bring servers back, or add one"
+          summary: "{{ $value }} chunks have only one live replica and have not been repaired"
+          action: "Run dfs explain FILE to see what repair is waiting for; restart the failed servers or add one"
       - alert: DfsChunksUnderReplicated
         expr: max(dfs_chunks_under_replicated) > 0
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value }} chunks have had too few live replicas for an hour"
-          action: "dfs status; are there enough servers with room?"
+          summary: "{{ $value }} chunks have been under-replicated for an hour"
+          action: "Run dfs status and check that enough chunk servers have free space"
       - alert: DfsRepairBlocked
         expr: max(dfs_repair_blocked_chunks) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "no server can take copies of {{ $value }} chunks"
-          action: "dfs status says why; add servers or space"
+          summary: "No server can accept a new replica of {{ $value }} chunks"
+          action: "Run dfs status for the reason; add servers or free space"
       - alert: DfsReplicasQuarantined
         expr: increase(dfs_chunk_quarantined_replicas_total[1d]) > 2
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} found {{ $value }} damaged replicas within a day"
-          action: "replica_quarantined in its log names the disk; replace a disk that goes on like this"
+          summary: "{{ $labels.instance }} found {{ $value }} corrupt replicas in one day"
+          action: "Search its log for replica_quarantined to find the disk; replace the disk if this continues"
       - alert: DfsUnexpectedErrors
         expr: increase(dfs_unexpected_errors_total[1h]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} met an error that its code did not expect ({{ $labels.event }}), and went on"
-          action: "look for Traceback in its log, and report it; dfs doctor counts them"
+          summary: "{{ $labels.instance }} logged an unexpected exception ({{ $labels.event }}) and continued"
+          action: "Search its log for Traceback and report the bug"
 
       # --- masters
       - alert: DfsNoLeader
@@ -52,42 +52,42 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "no master leads: no name can be read or changed"
-          action: "dfs doctor; start masters, look at the network between their raft_addresses"
+          summary: "The masters have no leader, so metadata cannot be read or changed"
+          action: "Run dfs doctor; start any stopped masters, and check the network between their raft_address ports"
       - alert: DfsMasterLags
         expr: scalar(max(dfs_master_commit_index)) - dfs_master_applied_index > 10000
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} log entries behind"
-          action: "dfs admin masters; look at its disk and network"
+          action: "Run dfs admin masters; check the disk and network of this master"
       - alert: DfsLeaderChangesOften
         expr: sum(increase(dfs_master_leaderships_total[1h])) > 4
         labels: {severity: ticket}
         annotations:
-          summary: "the leadership moved {{ $value }} times within an hour"
-          action: "pauses (dfs_master_loop_lag_seconds), slow disks (dfs_master_journal_sync_seconds), network"
+          summary: "The leader changed {{ $value }} times in one hour"
+          action: "Check dfs_master_loop_lag_seconds, dfs_master_journal_sync_seconds and the network"
       - alert: DfsMasterDiskSlow
         expr: histogram_quantile(0.99, rate(dfs_master_journal_sync_seconds_bucket[10m])) > 0.25
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} takes {{ $value }} s for a synced write of its journal"
-          action: "what else uses this disk? every change waits for a majority of them"
+          summary: "The 99th percentile journal fsync latency of {{ $labels.instance }} is {{ $value }} s"
+          action: "Check for other I/O on this disk; every change waits for an fsync on a quorum of masters"
       - alert: DfsMasterLoopLags
         expr: histogram_quantile(0.99, rate(dfs_master_loop_lag_seconds_bucket[5m])) > 0.1
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "the loop of {{ $labels.instance }} is {{ $value }} s late"
-          action: "is the machine overloaded or swapping?"
+          summary: "The 99th percentile event loop lag of {{ $labels.instance }} is {{ $value }} s"
+          action: "Check whether the machine is overloaded or swapping"
       - alert: DfsCheckpointsFail
         expr: dfs_master_applied_index - dfs_master_checkpoint_index > 1000000
         for: 30m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has written no checkpoint for {{ $value }} log entries"
-          action: "checkpoint_failed in its log: space, or memory for the fork"
+          summary: "{{ $labels.instance }} has not written a checkpoint for {{ $value }} log entries"
+          action: "Search its log for checkpoint_failed; check free disk space, and memory for the forked process"
 
       # --- chunk servers and space
       - alert: DfsChunkServerDead
@@ -96,33 +96,33 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} chunk servers are dead"
-          action: "dfs status names them; their chunks are copied after repair_after"
+          action: "Run dfs status to list them; their chunks are re-replicated after repair_after"
       - alert: DfsDiskFailed
         expr: dfs_chunk_disk_state{state="failed"} == 1
         labels: {severity: ticket}
         annotations:
-          summary: "disk {{ $labels.disk }} of {{ $labels.instance }} failed"
-          action: "'Replace a chunk server or disk' in docs/admin/operating.md"
+          summary: "Disk {{ $labels.disk }} of {{ $labels.instance }} has failed"
+          action: "See 'Replace a chunk server or disk' in docs/admin/operating.md"
       - alert: DfsNearlyFull
         expr: max(dfs_free_bytes) / max(dfs_capacity_bytes) < 0.1
         for: 30m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the space is free"
-          action: "dfs df, dfs expunge; add disks or servers before repair has no room"
+          summary: "Only {{ $value | humanizePercentage }} of the capacity is free"
+          action: "Check dfs df; empty the trash with dfs expunge, or add disks, before repair runs out of space"
       - alert: DfsHeartbeatStuck
         expr: dfs_chunk_heartbeat_age_seconds > 30
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has reached no leader for {{ $value }} s"
-          action: "leader_lost in its log tells which masters it tried"
+          summary: "{{ $labels.instance }} has not reached the leader for {{ $value }} s"
+          action: "Search its log for leader_lost, which lists the masters that it tried"
 
-      # --- the monitoring itself
+      # --- monitoring
       - alert: DfsTargetDown
         expr: up{job="dfs"} == 0
         for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} does not answer the monitoring"
-          action: "dfs doctor; metrics_port_failed in its log: something else has the port"
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          action: "Run dfs doctor; if the node logs metrics_port_failed, another process may be using the port"
