@@ -1,8 +1,9 @@
-"""Do the documents name only what there is: headings, files, modules, and the messages of the program?"""
+"""The headings, files, modules, tests and messages that the documentation refers to exist."""
 
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,25 +14,45 @@ _LINK = re.compile(r"\]\(([^)\s]*)#([^)\s]+)\)")
 _FILE = re.compile(r"(?<![\w/])((?:dfs|tests|bench)/[\w./-]+\.py)\b")
 _MODULE = re.compile(r"\bpython -m ((?:dfs|tests|bench)(?:\.\w+)*)")
 _CODE_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
-
-
-_SPLIT = re.compile(r"""["']\n\s*f?["']""")  # a string that goes on in the next line
+_TEST = re.compile(r"`(test_\w+)`")
+_STRING_BREAK = re.compile(r"""["']\n\s*f?["']""")  # between two parts of an implicitly concatenated string
 _SECTION = re.compile(r"'([^'\n]{3,60})' in docs/([\w/-]+\.md)")
 
 
-def shown(path: Path) -> str:
+def relative(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
+def read_page(name: str) -> str:
+    return (ROOT / "docs" / name).read_text("utf-8")
+
+
 def anchors(document: Path) -> set[str]:
-    """Return what a link to a heading of this document may end with, as GitHub makes it."""
+    """Return the anchors that GitHub generates for the headings of a document."""
     text = _CODE_BLOCK.sub("", document.read_text("utf-8"))
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=shown)
-def test_links_to_headings_lead_somewhere(document: Path) -> None:
+def first_column(text: str) -> list[str]:
+    """Return the first cell of every table row, excluding header rows."""
+    return re.findall(r"^\| (?!---)(.+?) \|.*$(?!\n\| ---)", text, re.MULTILINE)
+
+
+@cache
+def product_source() -> str:
+    """Return the source of the dfs package, with multi-line string literals joined."""
+    return _STRING_BREAK.sub("", "\n".join(path.read_text("utf-8") for path in sorted((ROOT / "dfs").rglob("*.py"))))
+
+
+@cache
+def defined_tests() -> frozenset[str]:
+    sources = (path.read_text("utf-8") for path in (ROOT / "tests").rglob("*.py"))
+    return frozenset(name for source in sources for name in re.findall(r"def (test_\w+)", source))
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=relative)
+def test_linked_headings_exist(document: Path) -> None:
     found = _LINK.findall(document.read_text("utf-8"))
     links = [
         (document.parent / target if target else document, anchor) for target, anchor in found if ":" not in target
@@ -39,8 +60,8 @@ def test_links_to_headings_lead_somewhere(document: Path) -> None:
     assert not [f"{target.name}#{anchor}" for target, anchor in links if anchor not in anchors(target)]
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=shown)
-def test_files_and_modules_that_a_document_names_exist(document: Path) -> None:
+@pytest.mark.parametrize("document", DOCUMENTS, ids=relative)
+def test_named_files_and_modules_exist(document: Path) -> None:
     text = document.read_text("utf-8")
     modules = [module.replace(".", "/") for module in _MODULE.findall(text)]
     missing = {name for name in _FILE.findall(text) if not (ROOT / name).exists()}
@@ -48,17 +69,26 @@ def test_files_and_modules_that_a_document_names_exist(document: Path) -> None:
     assert not missing
 
 
-def test_sections_that_messages_send_their_readers_to_exist() -> None:
-    sources = [*(ROOT / "dfs").rglob("*.py"), ROOT / "deploy" / "alert-rules.yml"]
-    found = {place for path in sources for place in _SECTION.findall(_SPLIT.sub("", path.read_text("utf-8")))}
+@pytest.mark.parametrize("document", DOCUMENTS, ids=relative)
+def test_named_tests_exist(document: Path) -> None:
+    assert not set(_TEST.findall(document.read_text("utf-8"))) - defined_tests()
+
+
+def test_every_guarantee_has_tests_in_the_index() -> None:
+    guarantees = first_column(read_page("reference/guarantees.md"))
+    indexed = re.findall(r"^### (.+)\n\n- `test_", read_page("internals/test-index.md"), re.MULTILINE)
+    assert len(guarantees) > 50
+    assert indexed == guarantees
+
+
+def test_sections_cited_in_messages_exist() -> None:
+    found = set(_SECTION.findall(product_source() + (ROOT / "deploy" / "alert-rules.yml").read_text("utf-8")))
     assert len(found) >= 3
     for section, document in found:
         assert section.lower().replace(" ", "-") in anchors(ROOT / "docs" / document), f"{document} has no {section!r}"
 
 
-def test_the_program_still_says_what_troubleshooting_explains() -> None:
-    text = (ROOT / "docs" / "admin" / "troubleshooting.md").read_text("utf-8")
-    source = "\n".join(path.read_text("utf-8") for path in sorted((ROOT / "dfs").rglob("*.py")))
-    named = set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", text))
+def test_codes_and_events_in_troubleshooting_exist() -> None:
+    named = set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", read_page("admin/troubleshooting.md")))
     assert len(named) > 20
-    assert not {name for name in named if name not in source}
+    assert not {name for name in named if name not in product_source()}
