@@ -1,1 +1,1 @@
-"""The wire: frames, messages, authentication, and one driver each for blocking and asyncio code."""
+"""The wire protocol: frames, messages, authentication, and a blocking and an asyncio transport."""

@@ -1,7 +1,7 @@
-"""The asyncio client, which carries many calls at once over one connection, and what it shares with the server.
+"""The asyncio client, which multiplexes calls over one connection, and the base class it shares with the server.
 
-A FrameConnection speaks frames without payload: it cuts bytes into frames, gathers what is written in one turn of the
-loop, and ends a connection that does not move. Used from one loop only; any will do, uvloop too.
+A `FrameConnection` handles frames without payloads. It parses incoming frames, coalesces the writes of one event loop
+iteration, and closes a stalled connection. It must be used from a single event loop, which may be uvloop.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from dfs.net.session import HANDSHAKE_TIMEOUT_S, Handshake, Role
 from dfs.net.sockets import (
     address_text,
     connect_error,
+    endpoint_text,
     is_self_connected,
     lost_error,
     name_error,
-    place_text,
     share_s,
     tune,
 )
 
-CALLS_MAX: Final = 1024  # of one channel that wait for their reply
-WRITE_BUFFER_HIGH: Final = 1024 * 1024  # bytes not yet taken by the kernel: above this nothing new is begun
-WRITE_BUFFER_MAX: Final = 64 * 1024 * 1024  # bytes: above this the peer is cut off
-STALL_TIMEOUT_S: Final = 30.0  # a peer that takes nothing, or leaves a frame unfinished, for so long is cut off
+CALLS_MAX: Final = 1024  # outstanding calls per channel
+WRITE_BUFFER_HIGH: Final = 1024 * 1024  # unsent bytes above which no new request is started (backpressure)
+WRITE_BUFFER_MAX: Final = 64 * 1024 * 1024  # unsent bytes above which the peer is disconnected
+STALL_TIMEOUT_S: Final = 30.0  # disconnect a peer that reads nothing, or leaves a frame incomplete, for this long
 
 
 class FrameConnection(asyncio.Protocol):
-    """Base of both sides; used from its loop only. Subclasses fill in the hooks `ready`, `received` and `ended`."""
+    """Base class of client and server connections. Subclasses implement the hooks `ready`, `received` and `ended`."""
 
     def __init__(
         self,
@@ -52,37 +52,37 @@ class FrameConnection(asyncio.Protocol):
         *,
         is_old: bool = False,
     ) -> None:
-        """`address`: of the accepting end, as configured, or as dialled. `is_old`: an initiator says the old hello."""
+        """`address` is the acceptor's configured or dialled address. `is_old` makes an initiator send the old hello."""
         self.peer = "unknown"
-        self.failure: DfsError | None = None  # why this side gave the connection up
+        self.failure: DfsError | None = None  # the reason why this side aborted the connection
         self.loop = asyncio.get_running_loop()
         self.is_write_paused = False
-        self.handshake: Handshake  # from `connection_made` on
+        self.handshake: Handshake  # set by `connection_made`
         self._role, self._key, self._address, self._is_old = role, key, address, is_old
         self._handshake_timeout_s = handshake_timeout_s
         self._stall_timeout_s = stall_timeout_s
-        self._early = bytearray()  # handshake bytes that came in pieces
+        self._pending = bytearray()  # buffered handshake bytes
         self._parser = FrameParser()
         self._transport: asyncio.Transport | None = None
         self._out: list[bytes] = []
-        self._out_size = 0  # bytes of them
+        self._out_size = 0  # total bytes in `_out`
         self._is_read_paused = False
-        self._partial_since_s: float | None = None  # when the unfinished frame last grew by a whole frame
+        self._partial_since_s: float | None = None  # when the current incomplete frame started to arrive
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     # --- hooks ----------------------------------------------------------------------------------------
 
     def ready(self) -> None:
-        """The peer has proved itself."""
+        """Called when the peer has authenticated."""
 
     def received(self, frames: list[tuple[FrameHead, bytes]]) -> None:
-        """Frames came; never empty."""
+        """Called with one or more received frames."""
 
     def writable(self) -> None:
-        """The peer takes bytes again."""
+        """Called when the write buffer has drained."""
 
     def ended(self, error: DfsError) -> None:
-        """The connection is gone. Called once, and only after `connection_made`."""
+        """Called once when the connection has closed, and only after `connection_made`."""
 
     # --- for subclasses -------------------------------------------------------------------------------
 
@@ -91,8 +91,11 @@ class FrameConnection(asyncio.Protocol):
         return self._transport is not None and not self._transport.is_closing()
 
     def write(self, frame: bytes, *, is_alone: bool = False) -> None:
-        """Send a frame at the end of this turn of the loop, together with all others of the turn; at once when it is
-        known to be alone, or when they are so much that it must show whether the peer takes them."""
+        """Queue a frame, to be sent with the others at the end of this event loop iteration.
+
+        Send immediately if `is_alone` promises that no other frame follows, or if the queue is large enough that
+        backpressure must take effect.
+        """
         transport = self._transport
         if is_alone and not self._out and transport is not None and not transport.get_write_buffer_size():
             if not transport.is_closing():
@@ -107,7 +110,7 @@ class FrameConnection(asyncio.Protocol):
             self._flush()
 
     def pause_reading(self, is_paused: bool) -> None:
-        """Stop or resume taking bytes from the peer."""
+        """Pause or resume reading from the peer."""
         if is_paused == self._is_read_paused or self._transport is None or self._transport.is_closing():
             return
         self._is_read_paused = is_paused
@@ -116,17 +119,17 @@ class FrameConnection(asyncio.Protocol):
         else:
             self._transport.resume_reading()
             if self._partial_since_s is not None:
-                self._partial_since_s = self.loop.time()  # it was this side that did not read
+                self._partial_since_s = self.loop.time()  # the pause does not count against the peer
 
     def fail(self, error: DfsError) -> None:
-        """Give the connection up at once; what was not sent is dropped."""
+        """Abort the connection and discard unsent data."""
         if self.failure is None:
             self.failure = error
         if self._transport is not None:
             self._transport.abort()
 
     def close(self) -> None:
-        """Send what was written, then end the connection."""
+        """Send the queued frames, then close the connection."""
         if self._transport is not None:
             self._flush()
             self._transport.close()
@@ -139,33 +142,33 @@ class FrameConnection(asyncio.Protocol):
         self.peer = address_text(transport.get_extra_info("peername"))
         sock = cast(socket.socket, transport.get_extra_info("socket"))
         try:
-            place = place_text(sock.getsockname() if self._role is Role.ACCEPTOR else sock.getpeername())
-        except OSError as error:  # the peer has gone already
-            place = ""
+            endpoint = endpoint_text(sock.getsockname() if self._role is Role.ACCEPTOR else sock.getpeername())
+        except OSError as error:  # the peer has already disconnected
+            endpoint = ""
             self.fail(lost_error(self.peer, error))
-        self.handshake = self._key.handshake(self._role, (place, self._address), is_old=self._is_old)
+        self.handshake = self._key.handshake(self._role, (endpoint, self._address), is_old=self._is_old)
         with contextlib.suppress(OSError):
             tune(sock, is_bulk=False)
             if is_self_connected(sock):
-                why = f"cannot connect to {self.peer}: nobody listens there; is the daemon running?"
+                why = f"cannot connect to {self.peer}: connection refused; is the daemon running?"
                 self.fail(ConnectionFailed(why, address=self.peer))
                 return
-        self._after("handshake", self._handshake_timeout_s, "it did not prove itself in time")
+        self._after("handshake", self._handshake_timeout_s, "the peer did not authenticate in time")
         if hello := self.handshake.start():
             self._transport.write(hello)
 
     def data_received(self, data: bytes) -> None:
         try:
             if not self.handshake.is_done:
-                data = self._shake_hands(data)
+                data = self._run_handshake(data)
             if data and self.is_open:
-                self._cut(data)
+                self._parse(data)
         except DfsError as error:
             self.fail(error)
 
     def pause_writing(self) -> None:
         self.is_write_paused = True
-        self._after("write", self._stall_timeout_s, "it does not take our bytes")
+        self._after("write", self._stall_timeout_s, "the peer stopped reading")
 
     def resume_writing(self) -> None:
         self.is_write_paused = False
@@ -185,26 +188,26 @@ class FrameConnection(asyncio.Protocol):
             error = lost_error(self.peer, exc if isinstance(exc, OSError) else None)
         self.ended(error)
 
-    # --- inside ---------------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------------
 
-    def _shake_hands(self, data: bytes) -> bytes:
-        """Take handshake bytes; return what came after them. Keeps less than one step of the handshake."""
+    def _run_handshake(self, data: bytes) -> bytes:
+        """Feed `data` to the handshake, buffering an incomplete step, and return the bytes after the handshake."""
         assert self._transport is not None
-        self._early += data
-        while len(self._early) >= self.handshake.needed:
-            step = bytes(self._early[: self.handshake.needed])
-            del self._early[: self.handshake.needed]
+        self._pending += data
+        while len(self._pending) >= self.handshake.needed:
+            step = bytes(self._pending[: self.handshake.needed])
+            del self._pending[: self.handshake.needed]
             if answer := self.handshake.receive(step):
                 self._transport.write(answer)
             if self.handshake.is_done:
                 self._cancel("handshake")
                 self.ready()
-                rest = bytes(self._early)
-                self._early.clear()
+                rest = bytes(self._pending)
+                self._pending.clear()
                 return rest
         return b""
 
-    def _cut(self, data: bytes) -> None:
+    def _parse(self, data: bytes) -> None:
         frames = self._parser.feed(data)
         if not self._parser.has_partial:
             self._partial_since_s = None
@@ -216,7 +219,7 @@ class FrameConnection(asyncio.Protocol):
             self.received(frames)
 
     def _check_partial(self) -> None:
-        """End a connection whose frame stays unfinished, unless it is this side that does not read."""
+        """Abort the connection if a frame has been incomplete for too long, unless reading is paused."""
         del self._timers["frame"]
         if self._partial_since_s is None:
             return
@@ -225,7 +228,7 @@ class FrameConnection(asyncio.Protocol):
             self._partial_since_s = now
         left_s = self._partial_since_s + self._stall_timeout_s - now
         if left_s <= 0:
-            self._expire("it left a frame unfinished")
+            self._expire("the peer left a frame incomplete")
         else:
             self._timers["frame"] = self.loop.call_later(left_s, self._check_partial)
 
@@ -233,7 +236,7 @@ class FrameConnection(asyncio.Protocol):
         if self._out and self._transport is not None and not self._transport.is_closing():
             self._transport.write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
             if self._transport.get_write_buffer_size() > WRITE_BUFFER_MAX:
-                self.fail(LimitExceeded(f"{self.peer} let more than {WRITE_BUFFER_MAX} bytes of replies pile up"))
+                self.fail(LimitExceeded(f"{self.peer} left more than {WRITE_BUFFER_MAX} bytes of replies unread"))
         self._out.clear()
         self._out_size = 0
 
@@ -245,11 +248,11 @@ class FrameConnection(asyncio.Protocol):
             timer.cancel()
 
     def _expire(self, why: str) -> None:
-        self.fail(DeadlineExceeded(f"the connection to {self.peer} was given up: {why}", address=self.peer))
+        self.fail(DeadlineExceeded(f"the connection to {self.peer} timed out: {why}", address=self.peer))
 
 
 class _ClientConnection(FrameConnection):
-    """The connection of an AioChannel: replies find their calls by request id."""
+    """The connection of an `AioChannel`. It matches replies to calls by request ID."""
 
     def __init__(self, address: str, key: ClusterKey, handshake_timeout_s: float, *, is_old: bool) -> None:
         super().__init__(Role.INITIATOR, key, address, handshake_timeout_s, is_old=is_old)
@@ -261,8 +264,10 @@ class _ClientConnection(FrameConnection):
         self.may_write.set()
 
     def ready(self) -> None:
-        is_past_old = self.handshake.is_past_old
-        self._key.hellos.understood(self._address, time.monotonic(), is_old=self._is_old, is_past_old=is_past_old)
+        rejects_old_hello = self.handshake.rejects_old_hello
+        self._key.hellos.record_success(
+            self._address, time.monotonic(), is_old=self._is_old, rejects_old_hello=rejects_old_hello
+        )
         if not self.authenticated.done():
             self.authenticated.set_result(None)
 
@@ -273,7 +278,7 @@ class _ClientConnection(FrameConnection):
                 continue  # the caller has stopped waiting
             try:
                 if head.payload_size:
-                    raise ProtocolError(f"{self._address} answered with a payload where none was asked for")
+                    raise ProtocolError(f"{self._address} replied with an unexpected payload")
                 call.set_result(decode(head.type_code, header))
             except ProtocolError as error:
                 call.set_exception(error)
@@ -298,7 +303,7 @@ class _ClientConnection(FrameConnection):
 
 
 class AioChannel:
-    """One authenticated connection that carries many calls at once. Used from one loop."""
+    """An authenticated connection that multiplexes concurrent calls. Use it from a single event loop."""
 
     def __init__(self, address: str, connection: _ClientConnection) -> None:
         self.address = address
@@ -311,7 +316,7 @@ class AioChannel:
         `ProtocolError` (not a dfs port) or `DeadlineExceeded`."""
         hellos = key.hellos.to_try(address, time.monotonic())
         while True:
-            connection = await _dialled(address, key, deadline, is_old=hellos.pop(0))
+            connection = await _connect(address, key, deadline, is_old=hellos.pop(0))
             try:
                 async with asyncio.timeout(deadline.remaining_s()):
                     await connection.authenticated
@@ -320,17 +325,17 @@ class AioChannel:
                 if not (hellos and connection.handshake.may_know_other_hello):
                     raise
             except TimeoutError as error:
-                connection.fail(ConnectionFailed("given up"))
+                connection.fail(ConnectionFailed("connection attempt abandoned"))
                 raise connect_error(address, error) from None
             except BaseException:
-                connection.fail(ConnectionFailed("given up"))
+                connection.fail(ConnectionFailed("connection attempt abandoned"))
                 raise
 
     async def call(self, message: Message, deadline: Deadline, *, payload: bytes = b"") -> Message:
-        """Send a message, and a small payload with it; return its reply. An `ErrorReply` is raised as its error.
+        """Send a message with an optional small payload and return the reply. An `ErrorReply` is raised.
 
-        Raise `ConnectionFailed`, `DeadlineExceeded`, or `Overloaded` when CALLS_MAX calls wait already. A call that is
-        cancelled or late does no harm to the others.
+        Raise `ConnectionFailed`, `DeadlineExceeded`, or `Overloaded` if CALLS_MAX calls are outstanding. A call that is
+        cancelled or times out does not affect the others.
         """
         connection = self._connection
         doing = f"waiting for {self.address}"
@@ -341,7 +346,7 @@ class AioChannel:
             raise ConnectionFailed(why, address=self.address)
         if len(connection.calls) >= CALLS_MAX:
             raise Overloaded(
-                f"{CALLS_MAX} calls to {self.address} wait for their replies already; wait for some of them"
+                f"{CALLS_MAX} calls to {self.address} are already outstanding; wait for some of them to finish"
             )
         seconds = deadline.check(doing)
         self._request_id += 1
@@ -368,38 +373,38 @@ class AioChannel:
             async with asyncio.timeout(deadline.check(doing)):
                 await self._connection.may_write.wait()
         except TimeoutError:
-            raise DeadlineExceeded(f"the deadline passed while {doing}, which takes no more bytes") from None
+            raise DeadlineExceeded(f"the deadline passed while {doing}, which has stopped reading") from None
 
     @property
     def is_broken(self) -> bool:
-        """Whether the connection is gone."""
+        """Whether the connection is closed or closing."""
         return not self._connection.is_open
 
     async def close(self) -> None:
-        """End the connection; calls that wait fail. Again is harmless."""
+        """Close the connection and fail the outstanding calls. This is idempotent."""
         self._connection.close()
         if not self._connection.closed.done():
             await asyncio.wait([self._connection.closed], timeout=1.0)
             self._connection.fail(ConnectionFailed("closed"))
 
 
-async def _dialled(address: str, key: ClusterKey, deadline: Deadline, *, is_old: bool) -> _ClientConnection:
-    """Return a connection that was made, at the first address of the name that takes one; raise as `connect`."""
+async def _connect(address: str, key: ClusterKey, deadline: Deadline, *, is_old: bool) -> _ClientConnection:
+    """Connect to the first resolved address that accepts; raise the same errors as `AioChannel.connect`."""
     host, port = split_address(address)
     doing = f"connecting to {address}"
     try:
-        places = await NAMES.places_soon(host, deadline.check(doing))
+        candidates = await NAMES.places_soon(host, deadline.check(doing))
     except (OSError, UnicodeError) as error:
         raise name_error(address, error) from None
     failure: DfsError = ConnectionFailed(f"cannot connect to {address}: it has no network address", address=address)
-    for left, place in zip(range(len(places), 0, -1), places, strict=True):
+    for left, resolved in zip(range(len(candidates), 0, -1), candidates, strict=True):
         seconds = deadline.check(doing)
         made = partial(_ClientConnection, address, key, seconds, is_old=is_old)
         try:
             async with asyncio.timeout(share_s(seconds, left)):
-                return (await asyncio.get_running_loop().create_connection(made, place.host, port))[1]
+                return (await asyncio.get_running_loop().create_connection(made, resolved.host, port))[1]
         except OSError as error:
-            NAMES.failed(host, place)
+            NAMES.failed(host, resolved)
             failure = connect_error(address, error)
     raise failure
 
@@ -410,6 +415,6 @@ def _expire(call: asyncio.Future[Message], doing: str) -> None:
 
 
 def _retrieve(future: asyncio.Future[None]) -> None:
-    """Mark the error of a future as seen: nobody may wait for it any more."""
+    """Mark a future's exception as retrieved, because the future may no longer have a waiter."""
     if not future.cancelled():
         future.exception()

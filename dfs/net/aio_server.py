@@ -1,7 +1,7 @@
-"""The asyncio server: many connections, many requests of each at once, one handler.
+"""The asyncio server, which passes concurrent requests from many connections to one handler.
 
-Payloads are thrown away, and their frames refused. It runs on any asyncio loop, uvloop too, and is used from that loop
-only.
+It rejects frames with payloads and discards the payloads. It must be used from a single event loop, which may be
+uvloop.
 """
 
 from __future__ import annotations
@@ -25,51 +25,52 @@ from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unkn
 from dfs.net.session import HANDSHAKE_TIMEOUT_S, Role
 from dfs.net.sockets import BACKLOG, address_text, listening_socket
 
-CONNECTIONS_MAX: Final = 4096  # of one port
-HANDSHAKES_MAX: Final = 256  # connections at a time whose peer has not proved itself
-REQUESTS_MAX: Final = 128  # of one connection that are worked on at a time, or in one turn of the loop; others wait
-REQUEST_TIMEOUT_S: Final = 30.0  # for a request that does not say how long its sender waits
-REQUEST_TIMEOUT_MAX_S: Final = 600.0  # whatever it says
-REQUEST_GRACE_S: Final = 1.0  # past its deadline a handler that still runs is cancelled
+CONNECTIONS_MAX: Final = 4096  # per port
+HANDSHAKES_MAX: Final = 256  # concurrent unauthenticated connections
+REQUESTS_MAX: Final = 128  # requests of one connection in progress, or started in one loop iteration
+REQUEST_TIMEOUT_S: Final = 30.0  # for a request that specifies no timeout
+REQUEST_TIMEOUT_MAX_S: Final = 600.0  # the upper limit for a specified timeout
+REQUEST_GRACE_S: Final = 1.0  # a handler is cancelled this long after its deadline
 
 log = get_logger(__name__)
 
 
 class DirectFuture:
-    """The answer to a request, told to all that asked by `then`, in their order, in the very step that knows it.
+    """A future for a reply that runs its callbacks synchronously, in registration order, when it completes.
 
-    An asyncio future would tell them in a later turn of the loop, and a coroutine needs a task. Given once, by `give`
-    or `fail`; awaitable; used from one loop only. `reply`: what it was given, unless it failed.
+    An asyncio future would defer them to a later loop iteration, and a coroutine would need a task. Complete it once,
+    with `give` or `fail`. It is awaitable and must be used from a single event loop. `reply` is the result, or None if
+    it failed.
     """
 
-    __slots__ = ("_error", "_told", "is_known", "reply")
+    __slots__ = ("_callbacks", "_error", "is_known", "reply")
 
     def __init__(self) -> None:
         self.is_known = False
         self.reply: Message | None = None
         self._error: Exception | None = None
-        self._told: list[Callable[[DirectFuture], None]] = []
+        self._callbacks: list[Callable[[DirectFuture], None]] = []
 
     def give(self, reply: Message) -> None:
         self.reply, self.is_known = reply, True
-        self._tell()
+        self._run_callbacks()
 
     def fail(self, error: Exception) -> None:
         self._error, self.is_known = error, True
-        self._tell()
+        self._run_callbacks()
 
-    def then(self, told: Callable[[DirectFuture], None]) -> None:
-        """Call `told` with this answer when it is known: at once, or in the step that gives it."""
+    def then(self, callback: Callable[[DirectFuture], None]) -> None:
+        """Call `callback` with this future when it completes, or immediately if it already has."""
         if self.is_known:
-            told(self)
+            callback(self)
         else:
-            self._told.append(told)
+            self._callbacks.append(callback)
 
     def result(self) -> Message:
-        """Return the reply of an answer that is known, or raise what it failed with."""
+        """Return the reply of a completed future, or raise its error."""
         if self._error is not None:
             raise self._error
-        assert self.reply is not None, "asked for before it was known"
+        assert self.reply is not None, "the future has not completed"
         return self.reply
 
     def __await__(self) -> Generator[Any, None, Message]:
@@ -79,28 +80,28 @@ class DirectFuture:
             yield from known
         return self.result()
 
-    def _tell(self) -> None:
-        waiting, self._told = self._told, []
-        for told in waiting:
+    def _run_callbacks(self) -> None:
+        waiting, self._callbacks = self._callbacks, []
+        for callback in waiting:
             try:
-                told(self)
-            except Exception:  # a bug, of one who waits: the others are told nevertheless
+                callback(self)
+            except Exception:  # a bug in one callback must not prevent the others from running
                 log.exception("answer_not_taken")
 
 
 def internal_error(what: str) -> ErrorReply:
-    """Return what the sender of a request hears when a bug kept it from being answered."""
-    return ErrorReply("internal", f"{what} failed inside the node that served it; its log tells why")
+    """Return the reply to a request whose handler raised an unexpected exception."""
+    return ErrorReply("internal", f"{what} failed with an internal error on the server; see the server's log")
 
 
 async def _end(answer: DirectFuture) -> None:
-    """Return when it is known; how it failed is told to whoever asked."""
+    """Wait for a future to complete. Ignore its error, which is sent to the client separately."""
     with contextlib.suppress(Exception):
         await answer
 
 
 class RequestContext(msgspec.Struct, frozen=True, gc=False):
-    """What a handler knows about a request beside its message. `deadline`: when the sender stops waiting."""
+    """The metadata of a request. `deadline` is when the sender stops waiting."""
 
     peer: str
     request_id: int
@@ -109,14 +110,16 @@ class RequestContext(msgspec.Struct, frozen=True, gc=False):
 
 Handler = Callable[[Message, RequestContext], Awaitable[Message]]
 ShortWay = Callable[[bytes, float, Callable[[Message], None]], bool]
-"""Takes a header, how many seconds its sender waits, and what sends the answer, to be called once, now or later.
+"""A fast-path handler. Its arguments are the encoded header, the sender's timeout in seconds, and a reply function.
 
-False: this one is not for the short way."""
+It either returns True and calls the reply function exactly once, now or later, or returns False to select the slow
+path.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AioLimits:
-    """What one port allows. `drain_s`: how long requests in progress may take to end after a close."""
+    """The limits of one port. `drain_s` is how long `close` waits for requests in progress."""
 
     connections_max: int = CONNECTIONS_MAX
     handshakes_max: int = HANDSHAKES_MAX
@@ -127,7 +130,7 @@ class AioLimits:
 
 
 class AioServer:
-    """A listening port. `start` it, later `close` it."""
+    """A listening port. Create it with `start` and stop it with `close`."""
 
     def __init__(
         self,
@@ -143,13 +146,13 @@ class AioServer:
         self.short_ways = {type_code.to_bytes(2, "little"): take for type_code, take in short_ways.items()}
         self.limits = limits
         self.refusals = RefusalLog(log)
-        self.configured = ""  # the address at which others dial this port
-        self.address = ""  # where it really listens
-        self.tasks: set[asyncio.Task[Message]] = set()  # requests in progress, also of connections that are gone
-        self.answers: set[DirectFuture] = set()  # the same, of those that need no task
+        self.configured = ""  # the configured address, which clients dial
+        self.address = ""  # the bound address
+        self.tasks: set[asyncio.Task[Message]] = set()  # requests in progress, including those of closed connections
+        self.answers: set[DirectFuture] = set()  # requests in progress that need no task
         self._server: asyncio.Server | None = None
-        self._trusted: set[_ServerConnection] = set()
-        self._strangers: dict[_ServerConnection, None] = {}  # before their proof, oldest first
+        self._authenticated: set[_ServerConnection] = set()
+        self._unauthenticated: dict[_ServerConnection, None] = {}  # an ordered set, oldest first
 
     @classmethod
     async def start(
@@ -162,13 +165,13 @@ class AioServer:
         limits: AioLimits | None = None,
         short_ways: Mapping[int, ShortWay] | None = None,
     ) -> AioServer:
-        """Listen at `host:port` (port 0: any free one); raise `ConfigError` when that is impossible.
+        """Listen on `host:port` (port 0 selects a free port); raise `ConfigError` on failure.
 
-        `handler` is called for messages of the `allowed` classes only, concurrently, also for one connection. A
-        `DfsError` that it raises is the reply; another exception is logged and answered as an internal error. A
-        `DirectFuture` that it returns costs no task, and is seen to its end by whoever made it.
+        `handler` is called only for messages of the `allowed` classes, and concurrently even within one connection. A
+        `DfsError` that it raises becomes the reply; any other exception is logged and reported as an internal error. If
+        it returns a `DirectFuture`, no task is created and no timeout applies, so the handler must complete it.
 
-        `short_ways`, by type code: whoever may take a request that came alone and whole before the handler does.
+        `fast_paths` maps type codes to handlers that are tried first for a complete request on an idle connection.
         """
         server = cls(key, handler, allowed, limits or AioLimits(), short_ways or {})
         sock = listening_socket(address, is_bulk=False)
@@ -179,15 +182,15 @@ class AioServer:
 
     @property
     def connection_count(self) -> int:
-        return len(self._trusted) + len(self._strangers)
+        return len(self._authenticated) + len(self._unauthenticated)
 
     async def close(self) -> None:
-        """Stop listening, let requests in progress end within `limits.drain_s`, close all connections."""
+        """Stop listening, wait up to `limits.drain_s` for requests in progress, and close all connections."""
         if self._server is not None:
             self._server.close()
-        for stranger in list(self._strangers):
-            stranger.fail(ConnectionFailed("this node is stopping"))
-        for connection in self._trusted:
+        for unauthenticated in list(self._unauthenticated):
+            unauthenticated.fail(ConnectionFailed("this node is stopping"))
+        for connection in self._authenticated:
             connection.stop_requests()
         in_progress = {*self.tasks, *(asyncio.ensure_future(_end(answer)) for answer in self.answers)}
         if in_progress:
@@ -196,7 +199,7 @@ class AioServer:
                 task.cancel()
             if late:
                 await asyncio.wait(late, timeout=self.limits.drain_s)
-        left = list(self._trusted)
+        left = list(self._authenticated)
         for connection in left:
             connection.finish()
         if left:
@@ -205,30 +208,32 @@ class AioServer:
                 if connection.closed in open_still:
                     connection.fail(ConnectionFailed("this node is stopping"))
 
-    # --- the connections' own calls -----------------------------------------------------------------------
+    # --- called by connections ----------------------------------------------------------------------------
 
     def admit(self, connection: _ServerConnection) -> None:
-        """Take a new connection in; drop the one that has waited longest without proof when too many wait."""
-        if len(self._strangers) >= self.limits.handshakes_max:
-            oldest = next(iter(self._strangers))
-            del self._strangers[oldest]
-            oldest.fail(Overloaded(f"{self.limits.handshakes_max} peers wait without proof, this one the longest"))
-        self._strangers[connection] = None
+        """Register a new connection. If too many are unauthenticated, drop the oldest of them."""
+        if len(self._unauthenticated) >= self.limits.handshakes_max:
+            oldest = next(iter(self._unauthenticated))
+            del self._unauthenticated[oldest]
+            oldest.fail(
+                Overloaded(f"dropped as the oldest of {self.limits.handshakes_max} unauthenticated connections")
+            )
+        self._unauthenticated[connection] = None
 
     def trust(self, connection: _ServerConnection) -> None:
-        """Count a connection among the proved ones; raise `Overloaded` when there are too many."""
-        if len(self._trusted) >= self.limits.connections_max:
+        """Register a connection as authenticated; raise `Overloaded` at the connection limit."""
+        if len(self._authenticated) >= self.limits.connections_max:
             raise Overloaded(f"the limit of {self.limits.connections_max} connections is reached")
-        self._strangers.pop(connection, None)
-        self._trusted.add(connection)
+        self._unauthenticated.pop(connection, None)
+        self._authenticated.add(connection)
 
     def forget(self, connection: _ServerConnection, error: DfsError) -> None:
-        """Note the end of a connection."""
-        self._strangers.pop(connection, None)
-        if connection not in self._trusted:
+        """Unregister a closed connection and log the reason."""
+        self._unauthenticated.pop(connection, None)
+        if connection not in self._authenticated:
             self.refusals.record(connection.peer, error)
             return
-        self._trusted.discard(connection)
+        self._authenticated.discard(connection)
         if connection.failure is None:
             log.debug("connection_ended", peer=connection.peer, reason=error.message)
         else:
@@ -236,7 +241,7 @@ class AioServer:
 
 
 class _ServerConnection(FrameConnection):
-    """One client of an AioServer: its frames become requests in progress, at most `requests_max` at a time."""
+    """One client connection of an `AioServer`. It runs at most `requests_max` requests concurrently."""
 
     def __init__(self, server: AioServer) -> None:
         limits = server.limits
@@ -245,12 +250,12 @@ class _ServerConnection(FrameConnection):
         )
         self.closed: asyncio.Future[None] = self.loop.create_future()
         self._server = server
-        self._waiting: deque[tuple[FrameHead, bytes]] = deque()  # at most what one read brought
+        self._waiting: deque[tuple[FrameHead, bytes]] = deque()  # bounded by the size of one read
         self._in_progress = 0
-        self._is_turn_over = False  # others' turn: what waits goes on with the next one
+        self._has_yielded = False  # yielded to other connections until the next loop iteration
         self._is_stopping = self._is_finishing = False
-        self._is_on_short_way = False  # a request that nobody else knows of: one at a time
-        self._short_ways: Mapping[bytes, ShortWay] = {}  # none before the peer has proved itself
+        self._is_on_fast_path = False  # at most one request, which the server does not track
+        self._fast_paths: Mapping[bytes, ShortWay] = {}  # empty until the peer has authenticated
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -258,63 +263,63 @@ class _ServerConnection(FrameConnection):
 
     def ready(self) -> None:
         self._server.trust(self)
-        self._short_ways = self._server.short_ways
+        self._fast_paths = self._server.short_ways
 
     def data_received(self, data: bytes) -> None:
-        """Let a request that came alone and whole go its short way, if it has one.
+        """Dispatch a single complete request on an idle connection to its fast path, if it has one.
 
-        Most of what a small call costs is code that the processor has to fetch anew after each wait: so there is
-        little of it. All else, and whatever is odd, goes the ordinary way.
+        The cost of a small call is dominated by CPU cache misses after each wait, so the fast path runs little code.
+        Everything else, including invalid input, takes the slow path.
         """
-        take = self._short_ways.get(data[TYPE_CODE])
+        take = self._fast_paths.get(data[TYPE_CODE])
         if take is not None and self._partial_since_s is None:
             is_busy = self._in_progress or self._waiting or self._is_stopping or self.is_write_paused
             frame = None if is_busy else whole_frame(data)
             if frame is not None and not frame[3] and len(data) == PREFIX_SIZE + len(frame[4]):
                 _, request_id, timeout_ms, _, header = frame
-                self._in_progress, self._is_on_short_way = 1, True
+                self._in_progress, self._is_on_fast_path = 1, True
                 if take(header, timeout_ms / 1000 or REQUEST_TIMEOUT_S, lambda reply: self._answer(request_id, reply)):
                     return
-                self._in_progress, self._is_on_short_way = 0, False
+                self._in_progress, self._is_on_fast_path = 0, False
         super().data_received(data)
 
     def _answer(self, request_id: int, reply: Message) -> None:
-        """Send the answer to a request that went its short way."""
+        """Send the reply to a fast-path request."""
         self._in_progress -= 1
-        self._is_on_short_way = False
+        self._is_on_fast_path = False
         self._reply(request_id, reply)
         if self._waiting:
-            self._begin()
+            self._start_queued()
         if self._is_finishing:
             self.close()
 
     def finish(self) -> None:
-        """End the connection, but answer first what is on its short way."""
+        """Close the connection once its fast-path request, if any, has been answered."""
         self._is_finishing = True
-        if not self._is_on_short_way:
+        if not self._is_on_fast_path:
             self.close()
 
     def received(self, frames: list[tuple[FrameHead, bytes]]) -> None:
         self._waiting.extend(frames)
-        self._begin()
+        self._start_queued()
 
     def writable(self) -> None:
-        self._begin()
+        self._start_queued()
 
     def ended(self, error: DfsError) -> None:
         self._waiting.clear()
         self._server.forget(self, error)
         self.closed.set_result(None)
-        # Tasks go on to their end: a mutation that has begun is not stopped half-way because its client left.
+        # Running tasks are not cancelled: a client disconnect must not interrupt a mutation.
 
     def stop_requests(self) -> None:
-        """Begin nothing new."""
+        """Stop reading and starting new requests."""
         self._is_stopping = True
         self.pause_reading(True)
 
-    def _begin(self) -> None:
-        """Begin waiting requests as far as the limits allow; do not read more while some wait."""
-        left = 0 if self._is_turn_over else self._server.limits.requests_max
+    def _start_queued(self) -> None:
+        """Start queued requests up to the limits, and pause reading while any remain queued."""
+        left = 0 if self._has_yielded else self._server.limits.requests_max
         while (
             left
             and self._waiting
@@ -328,22 +333,22 @@ class _ServerConnection(FrameConnection):
                 if type(message) not in self._server.allowed:
                     raise ProtocolError(f"{type(message).__name__} is not accepted at this port")
                 if head.payload_size:
-                    raise ProtocolError(f"{type(message).__name__} came with a payload, and this port takes none")
-            except ProtocolError as error:  # the frame itself was whole: the stream stays in step
+                    raise ProtocolError(f"{type(message).__name__} has a payload, which this port does not accept")
+            except ProtocolError as error:  # the frame was intact, so the connection remains usable
                 self._reply(
                     head.request_id, ErrorReply.of(error if is_known(head.type_code) else unknown(head.type_code))
                 )
                 continue
             self._start(head, message)
-        if not left and self._waiting and not self._is_turn_over:
-            self._is_turn_over = True
-            self.loop.call_soon(self._go_on)
+        if not left and self._waiting and not self._has_yielded:
+            self._has_yielded = True
+            self.loop.call_soon(self._resume)
         if self._waiting or self._is_stopping or self._is_read_paused:
             self.pause_reading(bool(self._waiting) or self._is_stopping)
 
-    def _go_on(self) -> None:
-        self._is_turn_over = False
-        self._begin()
+    def _resume(self) -> None:
+        self._has_yielded = False
+        self._start_queued()
 
     def _start(self, head: FrameHead, message: Message) -> None:
         seconds = min(head.timeout_ms / 1000 or REQUEST_TIMEOUT_S, REQUEST_TIMEOUT_MAX_S)
@@ -357,13 +362,13 @@ class _ServerConnection(FrameConnection):
             self._in_progress += 1
             answer.then(lambda known: self._ended(known, head, message))
             return
-        task = self.loop.create_task(self._bounded(answer, message, seconds))
+        task = self.loop.create_task(self._with_timeout(answer, message, seconds))
         self._server.tasks.add(task)
         self._in_progress += 1
         task.add_done_callback(lambda ended: self._ended(ended, head, message))
 
-    async def _bounded(self, answer: Awaitable[Message], message: Message, seconds: float) -> Message:
-        """Return the answer of a handler, or give it up a while after its request's time."""
+    async def _with_timeout(self, answer: Awaitable[Message], message: Message, seconds: float) -> Message:
+        """Await a handler's reply, and cancel the handler REQUEST_GRACE_S after the request's timeout."""
         try:
             async with asyncio.timeout(seconds + REQUEST_GRACE_S) as scope:
                 return await answer
@@ -372,7 +377,7 @@ class _ServerConnection(FrameConnection):
                 raise
             what = type(message).__name__
             log.error("request_cancelled", peer=self.peer, request=what, after_s=round(seconds, 3))
-            raise DeadlineExceeded(f"{what} took longer than its {seconds:.1f} s and was given up") from None
+            raise DeadlineExceeded(f"{what} exceeded its timeout of {seconds:.1f} s and was cancelled") from None
 
     def _ended(self, answer: DirectFuture | asyncio.Task[Message], head: FrameHead, message: Message) -> None:
         self._in_progress -= 1
@@ -384,14 +389,14 @@ class _ServerConnection(FrameConnection):
             if not answer.cancelled():
                 self._reply(head.request_id, self._outcome(answer, head, message))
         if self._waiting:
-            self._begin()
+            self._start_queued()
 
     def _outcome(self, answer: DirectFuture | asyncio.Task[Message], head: FrameHead, message: Message) -> Message:
         try:
             return answer.result()
         except DfsError as error:
             return ErrorReply.of(error)
-        except Exception:  # a bug: whoever asked must hear of it, too
+        except Exception:  # a bug; the client still needs a reply
             what = type(message).__name__
             log.exception("request_failed", peer=self.peer, request=what, request_id=head.request_id)
             return internal_error(what)

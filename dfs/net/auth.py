@@ -1,8 +1,8 @@
-"""The cluster secret, the keys made from it, and the tokens that let a client touch one chunk.
+"""The cluster secret, the keys derived from it, and the access tokens for individual chunks.
 
-A token is 26 bytes (docs/internals/wire-protocol.md): format, rights, expiry and a truncated
-HMAC-SHA256 that also covers the
-chunk handle, which therefore need not be inside. Masters sign, chunk servers check; clients only carry them.
+A token has 26 bytes (docs/internals/wire-protocol.md): format, rights, expiry and a truncated HMAC-SHA256. The HMAC
+also covers the chunk handle, which is not stored in the token. Masters sign tokens, clients pass them on, and chunk
+servers verify them.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import Logger
 from dfs.net.session import NONCE_SIZE, Handshake, Hellos, Role
 
-SECRET_SIZE_MIN = 32  # bytes; whoever records a handshake may try shorter secrets at leisure
+SECRET_SIZE_MIN = 32  # bytes; a shorter secret could be brute-forced offline from a recorded handshake
 SECRET_SIZE_MAX = 4096  # bytes; a larger file is not a secret file
-TOKEN_MAC_SIZE = 16  # bytes kept of the HMAC: 128 bits cannot be guessed, and 1000 tokens travel in one reply
-TOKENS_REMEMBERED = 4096  # 200 bytes each
-LINES_MAX = 20  # about refused peers in WINDOW_S; the rest is counted
+TOKEN_MAC_SIZE = 16  # bytes of the HMAC to keep: 128 bits are enough, and one reply may carry 1000 tokens
+TOKENS_REMEMBERED = 4096  # verified tokens to cache, about 200 bytes each
+LINES_MAX = 20  # rejected connections to log per WINDOW_S; further ones are only counted
 WINDOW_S = 10.0
 
 _TOKEN_FORMAT = 1
@@ -42,19 +42,19 @@ _EXPIRES_MAX_MS = 2**64 - 1
 
 
 class Rights(enum.IntFlag):
-    """What a token allows its bearer to do with one chunk."""
+    """The operations that a token permits on one chunk."""
 
     READ = 1
     WRITE = 2
-    APPEND = 4  # records to an open tail
-    SEAL = 8  # make and seal a tail; only masters hold such tokens
+    APPEND = 4  # append records to an open tail
+    SEAL = 8  # create and seal a tail; only masters hold such tokens
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterKey:
-    """The keys of one cluster, each for one purpose. Printing one shows the cluster's name only.
+    """The keys of one cluster, one for each purpose. `repr` shows only the cluster name.
 
-    `hellos`: how those who share this key begin their connections.
+    `hellos` is the handshake version state shared by all connections that use this key.
     """
 
     cluster: str
@@ -79,41 +79,41 @@ class ClusterKey:
 
     @classmethod
     def load(cls, secret_file: Path, cluster: str) -> ClusterKey:
-        """Return the keys of the secret in a file that strangers cannot read; raise `ConfigError`."""
+        """Derive the keys from a secret file; raise `ConfigError` if it is unreadable, invalid or not private."""
         return cls.from_secret(_read_secret(secret_file), cluster)
 
-    def handshake(self, role: Role, places: tuple[str, str], *, is_old: bool) -> Handshake:
-        """Return one side of a new handshake; the arguments are as there."""
+    def handshake(self, role: Role, endpoints: tuple[str, str], *, is_old: bool) -> Handshake:
+        """Return one side of a new handshake with a fresh nonce. See `Handshake` for the arguments."""
         nonce, accepts_old = secrets.token_bytes(NONCE_SIZE), self.hellos.accepts_old_hello
         return Handshake(
-            role, self.handshake_key, self.cluster, nonce, places=places, is_old=is_old, accepts_old=accepts_old
+            role, self.handshake_key, self.cluster, nonce, endpoints=endpoints, is_old=is_old, accepts_old=accepts_old
         )
 
 
 def _read_secret(path: Path) -> bytes:
     quoted = shell_quote(str(path))
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a FIFO in its place must not hang us
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block if the path is a FIFO
     except FileNotFoundError:
         raise ConfigError(
             f"the secret file {path} does not exist; copy it from another node of the cluster, "
-            "or make one for a new cluster with `dfs up`"
+            "or create one for a new cluster with `dfs up`"
         ) from None
     except PermissionError:
         raise ConfigError(
-            f"this user may not read the secret file {path}; as root, run: "
+            f"permission denied for the secret file {path}; as root, run: "
             f"chgrp {shell_quote(_own_group())} {quoted} && chmod 640 {quoted}"
         ) from None
     except OSError as error:
         raise ConfigError(f"the secret file {path} cannot be opened: {error.strerror}") from None
     try:
-        status = os.fstat(fd)  # of the open file: what is checked is what is read
+        status = os.fstat(fd)  # check the open file, so that it cannot be replaced between check and read
         if not stat.S_ISREG(status.st_mode):
             raise ConfigError(f"the secret file {path} is not a regular file")
         mode = secret_mode_for(stat.S_IMODE(status.st_mode), status.st_uid, os.geteuid())
         if mode is not None:
             raise ConfigError(
-                f"the secret file {path} has mode {stat.S_IMODE(status.st_mode):04o}, so others can use it; "
+                f"the secret file {path} has mode {stat.S_IMODE(status.st_mode):04o}, which gives other users access; "
                 f"run: chmod {mode:o} {quoted}"
             )
         content = os.read(fd, SECRET_SIZE_MAX + 1)
@@ -122,21 +122,21 @@ def _read_secret(path: Path) -> bytes:
     finally:
         os.close(fd)
     if len(content) > SECRET_SIZE_MAX:
-        raise ConfigError(f"the secret file {path} is over {SECRET_SIZE_MAX} bytes; is it the right file?")
+        raise ConfigError(f"the secret file {path} is larger than {SECRET_SIZE_MAX} bytes; is it the right file?")
     secret = content.strip()
     if len(secret) < SECRET_SIZE_MIN:
         raise ConfigError(
-            f"the secret file {path} holds {len(secret)} bytes, at least {SECRET_SIZE_MIN} are needed; "
+            f"the secret file {path} has {len(secret)} bytes, at least {SECRET_SIZE_MIN} are needed; "
             "write 64 random hex digits into it, the same on every node"
         )
     return secret
 
 
 def secret_mode_for(mode: int, owner: int, user: int) -> int | None:
-    """Return the mode that a secret file should have for `user`, None when the one that it has is safe.
+    """Return the mode that `user` should give a secret file, or None if its current mode is safe.
 
-    A group may read what root or another user keeps for it: so `root:dfs 0640` is shared by the members of a group, and
-    so orchestrators hand secrets over (0440). In a user's own file it is a slip, as with the keys of ssh.
+    The group may read a file owned by root or by another user. This allows sharing with `root:dfs 0640`, and the 0440
+    that container orchestrators use. On a non-root user's own file, group access is rejected, as it is for SSH keys.
     """
     is_shared = owner == 0 or owner != user
     if not mode & (0o037 if is_shared else 0o077):
@@ -153,9 +153,9 @@ def _own_group() -> str:
 
 
 def make_secret(path: Path) -> None:
-    """Write 32 random bytes as hex into a new file of mode 0600, durably; raise `AlreadyExists` or `ConfigError`.
+    """Durably create a secret file of mode 0600 with 32 random bytes in hex; raise `AlreadyExists` or `ConfigError`.
 
-    The file appears whole or not at all, and of two makers at the same time one wins.
+    The file appears atomically. Of several concurrent callers, exactly one succeeds.
     """
     draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}.tmp")
     try:
@@ -172,7 +172,7 @@ def make_secret(path: Path) -> None:
         finally:
             os.close(directory)
     except FileExistsError:
-        raise AlreadyExists(f"the secret file {path} exists already and is kept") from None
+        raise AlreadyExists(f"the secret file {path} already exists and was not changed") from None
     except OSError as error:
         raise ConfigError(f"the secret file {path} cannot be written: {error.strerror}") from None
     finally:
@@ -183,16 +183,15 @@ def _token_mac(token_key: bytes, fields: bytes, handle: bytes) -> bytes:
     return hmac.digest(token_key, b"dfs token" + fields + handle, hashlib.sha256)[:TOKEN_MAC_SIZE]
 
 
-@lru_cache(maxsize=TOKENS_REMEMBERED)  # whoever reads a file shows the same token again and again
-def _granted(token_key: bytes, token: bytes, handle: bytes) -> tuple[int, int]:
-    """Return the rights that a token grants on a chunk, and until when; raise `TokenInvalid` unless a master signed it
-    for that chunk."""
+@lru_cache(maxsize=TOKENS_REMEMBERED)  # a reader presents the same token repeatedly
+def _verified_token(token_key: bytes, token: bytes, handle: bytes) -> tuple[int, int]:
+    """Return the rights and expiry of a token; raise `TokenInvalid` unless a master signed it for this chunk."""
     if len(token) != TOKEN_SIZE or len(handle) != ID_SIZE:
         raise TokenInvalid(f"the access token for chunk {_name(handle)} is malformed; ask the master for a new one")
     fields, mac = token[: _TOKEN_FIELDS.size], token[_TOKEN_FIELDS.size :]
     if not hmac.compare_digest(mac, _token_mac(token_key, fields, handle)):
         raise TokenInvalid(
-            f"the access token for chunk {_name(handle)} was not signed by a master of this cluster for it"
+            f"the access token for chunk {_name(handle)} was not signed for that chunk by a master of this cluster"
         )
     token_format, granted, expires_ms = _TOKEN_FIELDS.unpack(fields)
     if token_format != _TOKEN_FORMAT:
@@ -207,21 +206,21 @@ def _name(handle: bytes) -> str:
 def sign_token(key: ClusterKey, handle: ChunkHandle, rights: Rights, expires_ms: int) -> bytes:
     """Return a token that grants `rights` on one chunk until `expires_ms` (milliseconds since 1970)."""
     if len(handle) != ID_SIZE:
-        raise ValueError(f"a chunk handle has {ID_SIZE} bytes, not {len(handle)}")
+        raise ValueError(f"a chunk handle must be {ID_SIZE} bytes, got {len(handle)}")
     fields = _TOKEN_FIELDS.pack(_TOKEN_FORMAT, int(rights), min(expires_ms, _EXPIRES_MAX_MS))
     return fields + _token_mac(key.token_key, fields, handle)
 
 
 def joint_handle(handles: Iterable[ChunkHandle]) -> ChunkHandle:
-    """Return what stands for several chunks, in this order, in a token for all of them."""
+    """Return the synthetic handle for which one token covers several chunks. It depends on their order."""
     return ChunkHandle(hashlib.blake2b(b"".join(handles), digest_size=ID_SIZE).digest())
 
 
 def check_token(key: ClusterKey, token: bytes, handle: ChunkHandle, rights: Rights, now_ms: int) -> None:
     """Raise `TokenInvalid` unless a master of this cluster granted all of `rights` on this chunk, or `TokenExpired`."""
-    granted, expires_ms = _granted(key.token_key, token, handle)
-    if int(rights) & ~granted:  # numbers: an operation of flags costs more than the rest
-        raise TokenInvalid(f"the access token for chunk {_name(handle)} does not allow to {_wanted(rights)} it")
+    granted, expires_ms = _verified_token(key.token_key, token, handle)
+    if int(rights) & ~granted:  # plain integers, because an IntFlag operation costs more than the rest of the check
+        raise TokenInvalid(f"the access token for chunk {_name(handle)} does not grant {_wanted(rights)} access")
     if now_ms >= expires_ms:
         raise TokenExpired(
             f"the access token for chunk {_name(handle)} expired {(now_ms - expires_ms) / 1000:.1f} s ago; "
@@ -234,15 +233,18 @@ def _wanted(rights: Rights) -> str:
 
 
 class RefusalLog:
-    """Writes one warning per refused peer, at most LINES_MAX per WINDOW_S, then how many were not written, so that the
-    log does not become the damage. Thread-safe."""
+    """A rate-limited log of rejected connections. Thread-safe.
+
+    It writes at most LINES_MAX warnings per WINDOW_S, and later the number suppressed, so that peers cannot flood the
+    log.
+    """
 
     def __init__(self, log: Logger) -> None:
         self._log = log
         self._lock = threading.Lock()
         self._window_start_s = SYSTEM_CLOCK.monotonic()
         self._count = 0
-        self.total = 0  # since the start, for status displays and tests
+        self.total = 0  # all rejections so far, for status reports and tests
 
     def record(self, peer: str, reason: object) -> None:
         with self._lock:

@@ -1,6 +1,7 @@
-"""The blocking driver: one connection used by one thread at a time, made for bulk data and for simple calls.
+"""The blocking transport, for bulk data and simple calls. One thread at a time uses a connection.
 
-After an error, and while a payload is not sent or read to its end, a channel is broken: it is only to be closed.
+A channel is broken after an error, and while a payload is only partly sent or read. A broken channel must not be reused
+for another call.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unkn
 from dfs.net.session import Handshake, Role
 from dfs.net.stream import MSG_MORE, SocketStream
 
-SKIP_PIECE_SIZE = 64 * 1024  # bytes thrown away at a time
+SKIP_PIECE_SIZE = 64 * 1024  # bytes discarded per read
 NOTHING: Final = memoryview(b"")
 
 T = TypeVar("T", bound=Message)
@@ -30,7 +31,10 @@ StreamT = TypeVar("StreamT", bound=SocketStream)
 
 
 class Received(NamedTuple):
-    """A received message. `payload_size` bytes follow it; `timeout_ms`: how long the sender waits (0 = not said)."""
+    """A received message, followed on the stream by `payload_size` bytes.
+
+    `timeout_ms` is how long the sender will wait for the reply; 0 means unspecified.
+    """
 
     message: Message
     request_id: int
@@ -38,39 +42,42 @@ class Received(NamedTuple):
     payload_size: int
 
     def deadline(self, seconds_max: float) -> Deadline:
-        """Return when the sender gives up, at most `seconds_max` from now."""
+        """Return the sender's deadline, capped at `seconds_max` from now."""
         return Deadline.after(min(self.timeout_ms / 1000 or seconds_max, seconds_max))
 
 
 def expect(reply: Message, cls: type[T]) -> T:
-    """Return the reply if it is a `cls`; raise the error it carries, or `ProtocolError`."""
+    """Return the reply if it is a `cls`. Otherwise raise the error that it carries, or `ProtocolError`."""
     if isinstance(reply, cls):
         return reply
     if isinstance(reply, ErrorReply):
         raise reply.error()
-    raise ProtocolError(f"{cls.__name__} was expected, {type(reply).__name__} came; are both sides of one version?")
+    raise ProtocolError(f"expected {cls.__name__}, received {type(reply).__name__}; do both sides run one release?")
 
 
 class Channel:
-    """One authenticated connection. Use from one thread at a time; `interrupt` and `close` may come from any.
+    """An authenticated connection. Use it from one thread at a time; any thread may call `interrupt` and `close`.
 
-    Every method that waits takes a deadline and raises `DeadlineExceeded` or `ConnectionFailed` (details: `address`).
+    Every blocking method takes a deadline and raises `DeadlineExceeded` or `ConnectionFailed` (details: `address`).
     """
 
     def __init__(self, stream: SocketStream) -> None:
-        """Wrap a stream whose handshake is done; `connect` is what callers want."""
+        """Wrap a stream that has completed the handshake. Most callers should use `connect`."""
         self.address = stream.address
         self._stream = stream
         self._payload_left = 0  # bytes announced by the peer, not yet read
         self._send_left = 0  # bytes announced to the peer, not yet sent
         self._request_id = 0
         self._is_broken = False
-        self._undecoded: FrameHead | None = None  # of a whole frame that broke it
+        self._undecoded: FrameHead | None = None  # the prefix of an intact frame whose header could not be decoded
 
     @classmethod
     def connect(cls, address: str, key: ClusterKey, deadline: Deadline, *, bulk: bool = False) -> Channel:
-        """Return an authenticated connection; raise `ConnectionFailed`, `AuthenticationFailed`, `VersionMismatch`,
-        `ProtocolError` (not a dfs port) or `DeadlineExceeded`. `bulk`: tune it for much data."""
+        """Return an authenticated connection. `bulk` tunes it for throughput.
+
+        Raise `ConnectionFailed`, `AuthenticationFailed`, `VersionMismatch`, `ProtocolError` (not a dfs port) or
+        `DeadlineExceeded`.
+        """
         return cls(
             dialled_stream(lambda: SocketStream.connect(address, deadline, is_bulk=bulk), address, key, deadline)
         )
@@ -86,12 +93,12 @@ class Channel:
         payload: Buffer | None = None,
         payload_size: int | None = None,
     ) -> None:
-        """Send a message, with its payload in the same system call when that is at hand.
+        """Send a message, and its `payload` in the same system call.
 
-        With `payload_size` and no `payload` the caller sends that many bytes next, by `send_bytes` or `send_file`.
+        If only `payload_size` is given, the caller must send that many bytes next with `send_bytes` or `send_file`.
         """
         if self._send_left:
-            raise self._misused(f"{self._send_left} bytes of a promised payload were not sent")
+            raise self._misused(f"{self._send_left} bytes of the declared payload were not sent")
         body = None if payload is None else memoryview(payload).cast("B")
         size = (payload_size or 0) if body is None else len(body)
         if payload_size not in (None, size):
@@ -107,42 +114,42 @@ class Channel:
             self._send_left = size
 
     def send_bytes(self, data: Buffer, deadline: Deadline) -> None:
-        """Send the next bytes of a promised payload."""
+        """Send the next part of a payload whose size was declared in `send`."""
         view = memoryview(data).cast("B")
-        left = self._promised(len(view))
+        left = self._remaining_after(len(view))
         self._stream.send(view, deadline, MSG_MORE if left else 0)
         self._send_left = left
 
     def send_descriptor(self, message: Message, fd: int, deadline: Deadline, *, request_id: int = 0) -> None:
-        """Send a message without payload and a copy of a descriptor with it: over a Unix socket only."""
+        """Send a message without a payload over a Unix socket, with the file descriptor `fd` attached."""
         if self._send_left:
-            raise self._misused(f"{self._send_left} bytes of a promised payload were not sent")
+            raise self._misused(f"{self._send_left} bytes of the declared payload were not sent")
         self._stream.send_descriptor(
             encode_frame(message.type_code, encode(message), request_id=request_id), fd, deadline
         )
 
     def send_file(self, fd: int, offset: int, size: int, deadline: Deadline) -> None:
-        """Send the next `size` bytes of a promised payload from a file, without copying them into this process.
+        """Send the next `size` bytes of the declared payload from a file, using sendfile.
 
-        Raise `DiskFailed` when the file is shorter or cannot be read.
+        Raise `DiskFailed` if the file is unreadable or too short.
         """
-        left = self._promised(size)
+        left = self._remaining_after(size)
         self._stream.send_file(fd, offset, size, deadline)
         self._send_left = left
 
-    def _promised(self, size: int) -> int:
-        """Return what of the promised payload is left to send after `size` bytes."""
+    def _remaining_after(self, size: int) -> int:
+        """Return how much of the declared payload remains after `size` more bytes; raise if they exceed it."""
         left = self._send_left - size
         if left < 0:
-            raise self._misused(f"{size} bytes were to be sent where {self._send_left} were promised")
+            raise self._misused(f"cannot send {size} bytes, only {self._send_left} remain in the payload")
         return left
 
     # --- receiving ----------------------------------------------------------------------------------
 
     def receive(self, deadline: Deadline) -> Received:
-        """Wait for the next message. Its payload, if any, is to be read by `receive_into` or `skip_payload` next.
+        """Wait for the next message. The caller must then consume its payload with `receive_into` or `skip_payload`.
 
-        Raise `ProtocolError` when what came is not one of our frames: the connection is to be closed.
+        Raise `ProtocolError` for an invalid frame; the connection must then be closed.
         """
         if self._payload_left:
             raise self._misused(f"{self._payload_left} bytes of the last payload were not read")
@@ -161,13 +168,12 @@ class Channel:
             message = decode(head.type_code, header)
         except ProtocolError as error:
             self._is_broken, self._undecoded = True, whole
-            raise _located(error, self.address) from None
+            raise _with_address(error, self.address) from None
         self._payload_left = head.payload_size
         return Received(message, head.request_id, head.timeout_ms, head.payload_size)
 
     def receive_request(self, deadline: Deadline) -> Received:
-        """Wait for the next request, where one may begin: likewise, but whoever sends a message that this program does
-        not know is told so, and may send another one."""
+        """Wait for the next request. Unlike `receive`, answer an unknown message type with `unsupported` and go on."""
         while True:
             try:
                 return self.receive(deadline)
@@ -175,7 +181,7 @@ class Channel:
                 head = self._undecoded
                 if head is None or is_known(head.type_code):
                     raise
-            self._is_broken, self._payload_left = False, head.payload_size  # the frame was whole: the next can be found
+            self._is_broken, self._payload_left = False, head.payload_size  # the frame was intact, so continue after it
             if (fd := self._stream.take_descriptor()) is not None:
                 os.close(fd)
             self.skip_payload(head.payload_size, deadline)
@@ -185,20 +191,20 @@ class Channel:
         """Fill `buffer` with the next bytes of the payload."""
         view = buffer.cast("B")
         if len(view) > self._payload_left:
-            raise self._misused(f"{len(view)} bytes were to be read where {self._payload_left} were announced")
+            raise self._misused(f"cannot read {len(view)} bytes, only {self._payload_left} remain in the payload")
         self._stream.fill(view, deadline)
         self._payload_left -= len(view)
 
     def receive_bytes(self, size: int, deadline: Deadline) -> bytes:
         """Return the next `size` bytes of the payload."""
         if size > self._payload_left:
-            raise self._misused(f"{size} bytes were to be read where {self._payload_left} were announced")
+            raise self._misused(f"cannot read {size} bytes, only {self._payload_left} remain in the payload")
         data = self._stream.receive(size, deadline)
         self._payload_left -= size
         return data
 
     def skip_payload(self, size: int, deadline: Deadline) -> None:
-        """Throw the next `size` bytes of the payload away."""
+        """Discard the next `size` bytes of the payload."""
         scratch = memoryview(bytearray(min(size, SKIP_PIECE_SIZE)))
         while size > 0:
             piece = scratch[: min(size, SKIP_PIECE_SIZE)]
@@ -206,21 +212,21 @@ class Channel:
             size -= len(piece)
 
     def take_descriptor(self) -> int:
-        """Return the descriptor that came with the last message; it is the caller's. Over a Unix socket only."""
+        """Return the file descriptor attached to the last message (Unix sockets only). The caller then owns it."""
         fd = self._stream.take_descriptor()
         if fd is None:
             self._is_broken = True
             raise ProtocolError(
-                f"{self.address} announced a descriptor, and none came; are there none left (ulimit -n)?"
+                f"did not receive the expected file descriptor from {self.address}; check the limit (ulimit -n)"
             )
         return fd
 
     def wait_readable(self, deadline: Deadline) -> bool:
-        """Say whether something, or the end of the connection, came before the deadline."""
+        """Return whether data or EOF arrived before the deadline."""
         return self._stream.wait_readable(deadline)
 
     def fileno(self) -> int:
-        """Return the socket's number, to wait for several channels at once; -1 when it is closed."""
+        """Return the socket's file descriptor for polling, or -1 if it is closed."""
         return self._stream.fileno()
 
     # --- calling ------------------------------------------------------------------------------------
@@ -235,12 +241,12 @@ class Channel:
         request_id: int = 0,
         payload: memoryview = NOTHING,
     ) -> T | None:
-        """Go the short way of a small request: one send, and one receive that brings the answer. Return it if it is a
-        `kind` (`Message`: any but an error) that comes with exactly the bytes that fill `payload`.
+        """Make a small call on the fast path, with one send and one receive.
 
-        None: nothing such has come within `wait_s`, or a part of it. Whatever has come, or comes later, is still to be
-        received by `receive`, which tells what is wrong with it. `DfsError`: the request was not sent to its end, or
-        the payload did not come to its end.
+        Return the reply if it is a `kind` (`Message` matches any reply except an error) and its payload exactly fills
+        `payload`. Return None if no such reply arrived within the socket timeout, which is at most `wait_s`. The caller
+        must then read the reply with `receive`, which reports any error. Raise a `DfsError` if the request or the
+        payload could not be transferred completely.
         """
         timeout_ms = max(0, math.ceil((deadline.at_s - time.monotonic()) * 1000))
         request = encode_frame(message.type_code, encode(message), request_id=request_id, timeout_ms=timeout_ms)
@@ -258,27 +264,27 @@ class Channel:
         self._stream.drop(PREFIX_SIZE + len(header))
         if payload_size:
             self._stream.fill(payload, deadline)
-        return answer  # type: ignore[return-value]  # the registry keeps types and numbers together
+        return answer  # type: ignore[return-value]  # the type code determines the class
 
     def call(self, message: Message, deadline: Deadline) -> Message:
-        """Send a message and return its payload-less reply; an `ErrorReply` is raised as the error it carries."""
+        """Send a message and return its reply, which must have no payload. An `ErrorReply` is raised."""
         self._request_id += 1
         self.send(message, deadline, request_id=self._request_id)
         reply, request_id, _, payload_size = self.receive(deadline)
         if request_id != self._request_id or payload_size:
             self._is_broken = True
             if isinstance(reply, ErrorReply) and not request_id:
-                raise reply.error()  # the peer's last words
+                raise reply.error()  # the peer's reason for closing the connection
             raise ProtocolError(
-                f"{self.address} answered request {request_id} with {payload_size} bytes of payload where an answer "
-                f"without payload to request {self._request_id} was due"
+                f"{self.address} replied to request {request_id} with a payload of {payload_size} bytes; "
+                f"expected a reply to request {self._request_id} without a payload"
             )
         if isinstance(reply, ErrorReply):
             raise reply.error()
         return reply
 
-    def send_last_words(self, error: DfsError, deadline: Deadline) -> None:
-        """Tell the peer, if it can still be told, why this side closes the connection now."""
+    def send_close_reason(self, error: DfsError, deadline: Deadline) -> None:
+        """Send the reason for closing the connection, if the stream is still usable."""
         if not (self._send_left or self._stream.is_broken):
             with contextlib.suppress(DfsError):
                 self.send(ErrorReply.of(error), deadline)
@@ -288,16 +294,16 @@ class Channel:
 
     @property
     def is_broken(self) -> bool:
-        """Whether the stream is closed, lost, or in the middle of something: not to be used for another call."""
+        """Whether the stream is closed, lost or in the middle of a payload, and cannot be used for another call."""
         stream = self._stream
         return self._is_broken or stream.is_broken or stream.is_closed or bool(self._payload_left or self._send_left)
 
     def interrupt(self, *, reads_only: bool = False) -> None:
-        """Wake the thread that uses this channel (from another one): it meets the end of the stream."""
+        """Shut the connection down, so that another thread that is blocked on it sees EOF."""
         self._stream.interrupt(reads_only=reads_only)
 
     def close(self) -> None:
-        """End the connection; again is harmless."""
+        """Close the connection. This is idempotent."""
         self._stream.close()
 
     def __enter__(self) -> Self:
@@ -306,16 +312,16 @@ class Channel:
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def _misused(self, story: str) -> InternalError:
+    def _misused(self, reason: str) -> InternalError:
         self._is_broken = True
-        return InternalError(f"a connection to {self.address} was misused: {story}; this is a bug of dfs")
+        return InternalError(f"a connection to {self.address} was misused: {reason}; this is a bug in dfs")
 
 
 def first_readable(channels: Sequence[Channel], deadline: Deadline) -> Channel | None:
-    """Return the first of `channels`, none of which has been read ahead of, at which something or its end comes."""
+    """Return the first channel with data or EOF, or None at the deadline. No channel may have read-ahead data."""
     poller = select.poll()
     by_number = {channel.fileno(): channel for channel in channels}
-    if -1 in by_number:  # closed by another thread: its end has come
+    if -1 in by_number:  # closed by another thread, which counts as EOF
         return by_number[-1]
     for number in by_number:
         poller.register(number, select.POLLIN)
@@ -327,36 +333,38 @@ def first_readable(channels: Sequence[Channel], deadline: Deadline) -> Channel |
 
 
 def accept_stream(stream: SocketStream, key: ClusterKey, deadline: Deadline, address: str = "") -> Channel:
-    """Return the channel of an accepted stream once its peer has proved itself; the stream is closed on any error.
+    """Authenticate an accepted stream and return its channel. The stream is closed on any error.
 
-    `address`: at which this port is to be dialled, as it is configured.
+    `address` is the configured address of the listening port.
     """
-    place = stream.place(is_ours=True)
-    _shake_hands(stream, key.handshake(Role.ACCEPTOR, (place, address or place), is_old=False), deadline)
+    endpoint = stream.endpoint(is_ours=True)
+    _run_handshake(stream, key.handshake(Role.ACCEPTOR, (endpoint, address or endpoint), is_old=False), deadline)
     return Channel(stream)
 
 
 def dialled_stream(dial: Callable[[], StreamT], address: str, key: ClusterKey, deadline: Deadline) -> StreamT:
-    """Return the stream that `dial` made to `address`, once its peer has proved itself.
+    """Connect to `address` by calling `dial`, authenticate, and return the stream.
 
-    Whoever does not know our hello is dialled once more, with the other one, as long as both are in use.
+    While both hello formats are in use, a peer that does not recognize the first is dialled again with the other.
     """
     hellos = key.hellos.to_try(address, time.monotonic())
     while True:
         is_old = hellos.pop(0)
         stream = dial()
-        handshake = key.handshake(Role.INITIATOR, (stream.place(is_ours=False), address), is_old=is_old)
+        handshake = key.handshake(Role.INITIATOR, (stream.endpoint(is_ours=False), address), is_old=is_old)
         try:
-            _shake_hands(stream, handshake, deadline)
+            _run_handshake(stream, handshake, deadline)
         except DfsError:
             if not (hellos and handshake.may_know_other_hello):
                 raise
         else:
-            key.hellos.understood(address, time.monotonic(), is_old=is_old, is_past_old=handshake.is_past_old)
+            key.hellos.record_success(
+                address, time.monotonic(), is_old=is_old, rejects_old_hello=handshake.rejects_old_hello
+            )
             return stream
 
 
-def _shake_hands(stream: SocketStream, handshake: Handshake, deadline: Deadline) -> None:
+def _run_handshake(stream: SocketStream, handshake: Handshake, deadline: Deadline) -> None:
     try:
         if hello := handshake.start():
             stream.send(hello, deadline)
@@ -366,14 +374,14 @@ def _shake_hands(stream: SocketStream, handshake: Handshake, deadline: Deadline)
     except DfsError as error:
         is_lost = isinstance(error, ConnectionFailed) and stream.is_broken
         stream.close()
-        raise handshake.end_of_stream(stream.address) if is_lost else _located(error, stream.address) from None
+        raise handshake.end_of_stream(stream.address) if is_lost else _with_address(error, stream.address) from None
     except BaseException:
         stream.close()
         raise
 
 
-def _located(error: DfsError, address: str) -> DfsError:
-    """Return the error with the peer's address in its words and facts."""
+def _with_address(error: DfsError, address: str) -> DfsError:
+    """Add the peer's address to the message and details of an error, and return it."""
     error.details.setdefault("address", address)
     if address not in error.message:
         error.message = f"{address}: {error.message}"

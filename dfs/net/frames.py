@@ -1,10 +1,10 @@
-"""The one frame format of all connections: how bytes become heads, and heads become bytes.
+"""Encoding and parsing of frames, the unit of transfer on every connection.
 
-The layout is documented byte by byte in docs/internals/wire-protocol.md and pinned by golden frames.
+docs/internals/wire-protocol.md describes the layout, and golden frames in the tests pin it.
 
-All integers are little-endian. A frame is prefix, header (`header_size`) and payload (`payload_size`). The prefix CRC
-covers the 32 bytes before it and is checked before a size is believed; the header CRC covers the header. The payload is
-raw chunk data whose checksums travel in a header (dfs.checksum), so it is streamed and never buffered here.
+All integers are little-endian. A frame consists of a prefix, a header and a payload. The prefix CRC covers the 32 bytes
+before it and is checked before any size is trusted. The header CRC covers the header. The payload is raw chunk data
+whose checksums are sent in a header (dfs.checksum), so it is streamed and never buffered here.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ _CRC = struct.Struct("<I")
 _PREFIX = struct.Struct(_FIELDS.format + "I")
 PREFIX_SIZE = _PREFIX.size
 assert PREFIX_SIZE == 36
-TYPE_CODE = slice(6, 8)  # of a prefix
+TYPE_CODE = slice(6, 8)  # the type field within a prefix
 
 DataT = TypeVar("DataT", bytes, memoryview)
 
 
 class FrameHead(msgspec.Struct, frozen=True, gc=False):
-    """A checked prefix. `timeout_ms`: how long the sender will wait for the answer, 0 = not said."""
+    """A validated prefix. `timeout_ms` is how long the sender will wait for the reply; 0 means unspecified."""
 
     type_code: int
     request_id: int
@@ -43,20 +43,20 @@ class FrameHead(msgspec.Struct, frozen=True, gc=False):
     header_crc: int
 
     def check_header(self, header: Buffer) -> None:
-        """Raise `FrameCorrupt` unless `header` is what the sender framed."""
+        """Raise `FrameCorrupt` if `header` does not match the checksum in the prefix."""
         if crc32c(header) != self.header_crc:
-            raise FrameCorrupt(f"header checksum of a frame of type {self.type_code:#06x} is wrong; retry the call")
+            raise FrameCorrupt(f"header checksum mismatch in a frame of type {self.type_code:#06x}; retry the call")
 
 
 def encode_frame(
     type_code: int, header: Buffer, *, request_id: int = 0, timeout_ms: int = 0, payload_size: int = 0
 ) -> bytes:
-    """Return prefix and header; the caller sends `payload_size` bytes after them."""
+    """Return the encoded prefix and header. The caller must send `payload_size` bytes after them."""
     size = len(header)
     if size > HEADER_SIZE_MAX:
-        raise FrameTooLarge(f"a header of {size} bytes is over the limit of {HEADER_SIZE_MAX}; ask for less at a time")
+        raise FrameTooLarge(f"a header of {size} bytes exceeds the limit of {HEADER_SIZE_MAX}; use smaller requests")
     if payload_size > PAYLOAD_SIZE_MAX:
-        raise FrameTooLarge(f"a payload of {payload_size} bytes is over the limit of {PAYLOAD_SIZE_MAX}")
+        raise FrameTooLarge(f"a payload of {payload_size} bytes exceeds the limit of {PAYLOAD_SIZE_MAX}")
     fields = _FIELDS.pack(
         MAGIC, VERSION, 0, type_code, request_id, min(timeout_ms, 0xFFFFFFFF), size, payload_size, crc32c(header)
     )
@@ -64,26 +64,28 @@ def encode_frame(
 
 
 def decode_prefix(prefix: Buffer) -> FrameHead:
-    """Return the head of exactly `PREFIX_SIZE` bytes; raise a ProtocolError before any size is believed."""
+    """Decode and validate exactly `PREFIX_SIZE` bytes; raise a `ProtocolError` if they are invalid."""
     magic, version, flags, type_code, request_id, timeout_ms, header, payload, header_crc, crc = _PREFIX.unpack(prefix)
     if magic != MAGIC:
         raise FrameCorrupt(f"not a dfs frame (starts with {magic!r}); is this another service's port?")
     if crc32c(prefix[: _FIELDS.size]) != crc:
-        raise FrameCorrupt("prefix checksum of a frame does not match; retry the call")
+        raise FrameCorrupt("prefix checksum mismatch in a frame; retry the call")
     if version != VERSION or flags:
-        raise VersionMismatch(f"frame version {version} (flags {flags}) met, {VERSION} (0) spoken; upgrade one side")
+        raise VersionMismatch(
+            f"received frame version {version} (flags {flags}), expected {VERSION} (flags 0); upgrade the older side"
+        )
     if header > HEADER_SIZE_MAX:
-        raise FrameTooLarge(f"a header of {header} bytes is announced, the limit is {HEADER_SIZE_MAX}")
+        raise FrameTooLarge(f"the frame declares a header of {header} bytes; the limit is {HEADER_SIZE_MAX}")
     if payload > PAYLOAD_SIZE_MAX:
-        raise FrameTooLarge(f"a payload of {payload} bytes is announced, the limit is {PAYLOAD_SIZE_MAX}")
+        raise FrameTooLarge(f"the frame declares a payload of {payload} bytes; the limit is {PAYLOAD_SIZE_MAX}")
     return FrameHead(type_code, request_id, timeout_ms, header, payload, header_crc)
 
 
 def whole_frame(data: DataT) -> tuple[int, int, int, int, DataT] | None:
-    """Return (type code, request id, timeout_ms, payload size, header) of the frame that `data` begins with.
+    """Return (type code, request ID, timeout_ms, payload size, header) of the frame at the start of `data`.
 
-    None: its header is not all there, or something is wrong, as `decode_prefix` and `check_header` tell. This is their
-    short way: one step for what nearly always comes.
+    This is the fast path for `decode_prefix` and `check_header`. It returns None if the header is incomplete or the
+    frame is invalid; those functions then report the cause.
     """
     if len(data) < PREFIX_SIZE:
         return None
@@ -96,24 +98,24 @@ def whole_frame(data: DataT) -> tuple[int, int, int, int, DataT] | None:
 
 
 class FrameParser:
-    """Cut a byte stream into frames without payload (masters speak only these). Push bytes in, take frames out.
+    """An incremental parser that splits a byte stream into frames, for ports that accept no payloads.
 
-    Buffers at most one frame: prefix plus a header within its checked size. A payload is thrown away as it comes; that
-    there is one tells `payload_size` of the head.
+    It buffers at most one prefix and one header of validated size. A payload is discarded as it arrives, and shows only
+    in the frame's `payload_size`.
     """
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._head: FrameHead | None = None
-        self._skip_left = 0  # bytes of a payload that are still to come; nothing is buffered then
+        self._skip_left = 0  # payload bytes still to discard; the buffer is empty meanwhile
 
     @property
     def has_partial(self) -> bool:
-        """Whether a frame has begun and is not complete."""
+        """Whether an incomplete frame has been received."""
         return self._head is not None or bool(self._buffer or self._skip_left)
 
     def feed(self, data: Buffer) -> list[tuple[FrameHead, bytes]]:
-        """Return the frames completed by `data`; raise a ProtocolError on the first wrong byte of a prefix."""
+        """Return the frames that `data` completes; raise a `ProtocolError` for an invalid prefix or header checksum."""
         if self._skip_left:
             skipped = min(self._skip_left, len(data))
             self._skip_left -= skipped

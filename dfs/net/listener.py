@@ -1,7 +1,7 @@
-"""The accepting side of the blocking driver: a thread per connection, and an end to each of them.
+"""The server side of the blocking transport, with one thread per connection.
 
-Peers that have not proved themselves are bounded apart from the others: when too many of them wait, the one that has
-waited longest is dropped, so that strangers who hold connections open keep nobody out.
+Unauthenticated connections have their own limit. When it is reached, the oldest of them is dropped, so that idle
+unauthenticated peers cannot lock out legitimate ones.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from dfs.net.session import HANDSHAKE_TIMEOUT_S
 from dfs.net.sockets import address_text, listening_socket, peer_text
 from dfs.net.stream import SocketStream
 
-CONNECTIONS_MAX = 1024  # threads that one port may cost
-HANDSHAKES_MAX = 64  # connections at a time whose peer has not proved itself
-STOP_POLL_S = 0.2  # how late a stop may be noticed
-LAST_WORDS_TIMEOUT_S = 1.0  # to tell a peer why its connection is dropped
-ACCEPT_PAUSE_S = 0.1  # after the system refused to accept (no descriptors): do not spin
+CONNECTIONS_MAX = 1024  # connections, and therefore threads, per port
+HANDSHAKES_MAX = 64  # concurrent unauthenticated connections
+STOP_POLL_S = 0.2  # the accept timeout, which bounds the delay of a stop
+CLOSE_REASON_TIMEOUT_S = 1.0  # for sending the reason why a connection is dropped
+ACCEPT_PAUSE_S = 0.1  # the pause after a failed accept (such as EMFILE), to avoid a busy loop
 
 log = get_logger("dfs.net.listener")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeLimits:
-    """What one port allows. `drain_s`: how long work in progress may take to end after a stop."""
+    """The limits of one port. `drain_s` is how long a stop waits for requests in progress."""
 
     connections_max: int = CONNECTIONS_MAX
     handshakes_max: int = HANDSHAKES_MAX
@@ -41,10 +41,13 @@ class ServeLimits:
 
 
 class Listener:
-    """A bound and listening socket. `address` is where it really listens (a port 0 has been replaced), `configured` the
-    one that it was told, at which others dial it."""
+    """A listening socket.
 
-    stream_type = SocketStream  # of its connections
+    `address` is the bound address, with the actual port if port 0 was requested. `configured` is the address that
+    clients dial.
+    """
+
+    stream_type = SocketStream  # the class of accepted connections
 
     def __init__(self, sock: socket.socket, configured: str) -> None:
         self._socket = sock
@@ -53,14 +56,16 @@ class Listener:
 
     @classmethod
     def bind(cls, address: str, *, bulk: bool = True) -> Listener:
-        """Listen at `host:port` (port 0: any free one); raise `ConfigError` when that is impossible."""
+        """Listen on `host:port` (port 0 selects a free port); raise `ConfigError` on failure."""
         sock = listening_socket(address, is_bulk=bulk)
         sock.settimeout(STOP_POLL_S)
         return cls(sock, address)
 
     def accept(self) -> SocketStream | None:
-        """Return the next connection, before its handshake; `None` when none came within STOP_POLL_S, or it has gone
-        already. Raise OSError when closed."""
+        """Return the next connection, not yet authenticated; raise `OSError` if the listener is closed.
+
+        Return None if no connection arrived within STOP_POLL_S, or if the peer has already disconnected.
+        """
         try:
             sock = self._socket.accept()[0]
         except (TimeoutError, ConnectionAbortedError, InterruptedError):
@@ -76,7 +81,7 @@ class Listener:
         return self._socket.fileno() < 0
 
     def close(self) -> None:
-        """Stop listening; again is harmless."""
+        """Stop listening. This is idempotent."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)  # wakes an accept in another thread
         self._socket.close()
@@ -85,10 +90,11 @@ class Listener:
 def serve_forever(
     listener: Listener, key: ClusterKey, handle: Callable[[Channel], None], limits: ServeLimits, stop: threading.Event
 ) -> None:
-    """Accept until `stop` is set or the listener is closed; run `handle` with each authenticated channel in a thread.
+    """Accept connections until `stop` is set or the listener is closed, and run `handle` for each in its own thread.
 
-    `handle` returns when its peer is done (it sees `ConnectionFailed` then, and may let it pass); the channel is closed
-    after it. On return all connections are closed: idle ones at once, working ones within `limits.drain_s`.
+    `handle` receives an authenticated channel, which is closed when it returns. It sees `ConnectionFailed` when the
+    peer disconnects, and may let that propagate. On shutdown, idle connections are closed immediately and busy ones
+    within `limits.drain_s`.
     """
     service = _Service(listener.configured, key, handle, limits)
     try:
@@ -109,7 +115,7 @@ def serve_forever(
 
 
 class _Service:
-    """The connections of one `serve_forever`, each with its thread, from accept to close."""
+    """The connections and threads of one `serve_forever` call."""
 
     def __init__(self, address: str, key: ClusterKey, handle: Callable[[Channel], None], limits: ServeLimits) -> None:
         self._address, self._key, self._handle, self._limits = address, key, handle, limits
@@ -117,7 +123,7 @@ class _Service:
         self._full = f"the limit of {limits.connections_max} connections is reached"
         self._lock = threading.Lock()
         self._threads: dict[SocketStream, threading.Thread] = {}
-        self._strangers: dict[SocketStream, None] = {}  # before their proof, oldest first
+        self._unauthenticated: dict[SocketStream, None] = {}  # an ordered set, oldest first
 
     def begin(self, stream: SocketStream) -> None:
         thread = threading.Thread(target=self._run, args=(stream,), name=f"dfs {stream.address}", daemon=True)
@@ -125,59 +131,59 @@ class _Service:
         with self._lock:
             is_full = self._is_full()
             if not is_full:
-                if len(self._strangers) >= self._limits.handshakes_max:
-                    dropped = next(iter(self._strangers))
-                    del self._strangers[dropped], self._threads[dropped]  # its thread ends by itself at once
+                if len(self._unauthenticated) >= self._limits.handshakes_max:
+                    dropped = next(iter(self._unauthenticated))
+                    del self._unauthenticated[dropped], self._threads[dropped]  # its thread exits when interrupted
                 self._threads[stream] = thread
-                self._strangers[stream] = None
+                self._unauthenticated[stream] = None
         if is_full:
             self._refusals.record(stream.address, self._full)
             stream.close()
             return
         if dropped is not None:
             waiting = self._limits.handshakes_max
-            self._refusals.record(dropped.address, f"{waiting} peers wait without proof, this one the longest")
+            self._refusals.record(dropped.address, f"dropped as the oldest of {waiting} unauthenticated connections")
             dropped.interrupt()
         try:
             thread.start()
-        except RuntimeError as error:  # the system has no thread for us
+        except RuntimeError as error:  # out of threads
             log.error("thread_start_failed", peer=stream.address, reason=str(error))
             self._end(stream)
 
     def _is_full(self) -> bool:
-        return len(self._threads) - len(self._strangers) >= self._limits.connections_max
+        return len(self._threads) - len(self._unauthenticated) >= self._limits.connections_max
 
     def _end(self, stream: SocketStream) -> None:
         with self._lock:
             self._threads.pop(stream, None)
-            self._strangers.pop(stream, None)
+            self._unauthenticated.pop(stream, None)
         stream.close()
 
     def _run(self, stream: SocketStream) -> None:
-        """The root of a connection's thread."""
+        """Run a connection's thread."""
         try:
             channel = self._authenticate(stream)
             if channel is not None:
                 self._serve(channel)
-        except Exception:  # a thread root: other connections go on
+        except Exception:  # a bug must not affect other connections
             log.exception("connection_handler_failed", peer=stream.address)
         finally:
             self._end(stream)
 
     def _authenticate(self, stream: SocketStream) -> Channel | None:
-        """Return the channel of a peer that has proved itself; None when it was dropped or there are too many."""
+        """Run the handshake and return the channel, or None if it failed or the connection limit is reached."""
         try:
             deadline = Deadline.after(self._limits.handshake_timeout_s)
             channel = accept_stream(stream, self._key, deadline, self._address)
         except DfsError as error:
             with self._lock:
                 is_dropped = stream not in self._threads
-            if not is_dropped:  # else it was reported then
+            if not is_dropped:  # a dropped connection was already logged
                 self._refusals.record(stream.address, error)
             return None
         with self._lock:
-            if stream in self._strangers and not self._is_full():
-                del self._strangers[stream]
+            if stream in self._unauthenticated and not self._is_full():
+                del self._unauthenticated[stream]
                 return channel
         self._refusals.record(stream.address, self._full)
         return None
@@ -192,10 +198,10 @@ class _Service:
         except DfsError as error:
             log.warning("connection_dropped", peer=channel.address, code=error.code, reason=error.message)
             if isinstance(error, ProtocolError):
-                channel.send_last_words(error, Deadline.after(LAST_WORDS_TIMEOUT_S))
+                channel.send_close_reason(error, Deadline.after(CLOSE_REASON_TIMEOUT_S))
 
     def drain(self) -> None:
-        """End all connections: first let what is being answered be answered, then cut."""
+        """Close all connections: let requests in progress finish, then interrupt the remaining ones."""
         with self._lock:
             live = list(self._threads.items())
         for stream, _ in live:

@@ -1,9 +1,10 @@
-"""The local socket of a daemon: a Unix socket over which processes of one machine hand each other open files.
+"""A daemon's local socket: a Unix socket that passes file descriptors to clients on the same machine.
 
-The handshake is that of every connection: being on the same machine proves nothing.
+Connections use the ordinary handshake, because being on the same machine does not authenticate a process.
 
-The name is an abstract one made from the daemon's identity. So nothing is left behind by a kill, no path can be too
-long, and who is in another network namespace, or on another machine, finds nobody there, and goes over the network.
+The socket name is in the abstract namespace and contains the server ID. A killed daemon therefore leaves no file
+behind, and path length limits do not apply. A client in another network namespace or on another machine fails to
+connect, and falls back to TCP.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from dfs.net.sockets import BACKLOG, connect_error
 from dfs.net.stream import SocketStream
 
 _DESCRIPTOR = struct.Struct("@i")
-_ROOM: Final = socket.CMSG_LEN(_DESCRIPTOR.size)  # for one descriptor; the kernel closes what does not fit
+_ROOM: Final = socket.CMSG_LEN(_DESCRIPTOR.size)  # ancillary space for one descriptor; the kernel closes any others
 
 
 def local_address(server_id: ServerId) -> str:
-    """Return the address of a server's local socket in the proofs of the handshake: it never changes."""
+    """Return the name of a local socket in handshake proofs. It is part of the protocol and must not change."""
     return f"the local door of server {id_text(server_id)}"
 
 
@@ -41,7 +42,7 @@ def _name(server_id: ServerId) -> str:
 
 
 class LocalStream(SocketStream):
-    """A stream that may bring a descriptor along, one at a time: a peer costs no more, whatever it sends."""
+    """A stream that can receive file descriptors. It holds at most one, so a peer cannot exhaust them."""
 
     def __init__(self, sock: socket.socket, address: str) -> None:
         super().__init__(sock, address)
@@ -55,8 +56,7 @@ class LocalStream(SocketStream):
         return count
 
     def _keep(self, came: list[int]) -> None:
-        """Keep the one descriptor that came; raise `ProtocolError`, with all of them closed, when it is not the only
-        one that waits."""
+        """Store a received descriptor. If more than one would be pending, close them all and raise `ProtocolError`."""
         waiting = [*came, *([] if self._descriptor is None else [self._descriptor])]
         self._descriptor = None
         if len(waiting) == 1:
@@ -65,7 +65,7 @@ class LocalStream(SocketStream):
         for fd in waiting:
             os.close(fd)
         self.is_broken = True
-        raise ProtocolError(f"{self.address} sent a descriptor before the last one was taken")
+        raise ProtocolError(f"{self.address} sent a file descriptor while another was still pending")
 
     def take_descriptor(self) -> int | None:
         fd, self._descriptor = self._descriptor, None
@@ -79,7 +79,7 @@ class LocalStream(SocketStream):
 
 
 class LocalListener(Listener):
-    """A bound and listening local socket. Who connects may bring a descriptor along."""
+    """A listening local socket, whose connections can carry file descriptors."""
 
     stream_type = LocalStream
 
@@ -89,7 +89,7 @@ class LocalListener(Listener):
 
     @classmethod
     def open(cls, server_id: ServerId) -> LocalListener:
-        """Listen at the local socket of this server; raise `ConfigError` when that is impossible."""
+        """Listen on the local socket of a server; raise `ConfigError` on failure."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             sock.bind(_name(server_id))
@@ -102,11 +102,11 @@ class LocalListener(Listener):
 
 
 class LocalChannel(Channel):
-    """A channel through a local socket, as whoever connected has it."""
+    """The client side of a connection to a local socket."""
 
     @classmethod
     def enter(cls, server_id: ServerId, key: ClusterKey, deadline: Deadline) -> LocalChannel:
-        """Connect to a server's local socket; raise as `Channel.connect`, `ConnectionFailed` when none is here."""
+        """Connect to a server's local socket. Raise like `Channel.connect`; `ConnectionFailed` if it is not local."""
         return cls(dialled_stream(lambda: cls._enter(server_id, deadline), local_address(server_id), key, deadline))
 
     @staticmethod
@@ -118,7 +118,7 @@ class LocalChannel(Channel):
             sock.connect(_name(server_id))
         except (TimeoutError, BlockingIOError):
             sock.close()
-            raise ConnectionFailed(f"{address} is crowded", address=address) from None
+            raise ConnectionFailed(f"{address} has too many pending connections", address=address) from None
         except OSError as error:
             sock.close()
             raise connect_error(address, error) from None

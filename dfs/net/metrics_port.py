@@ -1,12 +1,12 @@
-"""The HTTP port that a monitoring system reads a daemon's metrics from: one page, read-only, bounded in everything.
+"""A minimal HTTP server that exposes a daemon's metrics in the Prometheus text format.
 
-Nobody is authenticated here, so nobody gets more than the page: at most `CONNECTIONS_MAX` at a time (the oldest goes
-when another one comes), each with one request of `REQUEST_SIZE_MAX` bytes and `CONNECTION_TIME_MAX_S` in all;
-connections are taken up no faster than one each `ACCEPT_PAUSE_S`, and one page serves all that ask within
-`PAGE_AGE_MAX_S`. A hostile peer can keep others from the metrics, and never the daemon from its work.
+The port is unauthenticated, so every resource is bounded. It serves at most `CONNECTIONS_MAX` connections and drops the
+oldest for a new one. Each connection gets one request of `REQUEST_SIZE_MAX` bytes and `CONNECTION_TIME_MAX_S` in total.
+It accepts one connection per `ACCEPT_PAUSE_S`, and caches the page for `PAGE_AGE_MAX_S`. A hostile peer can deny access
+to the metrics, but cannot stall the daemon.
 
-The page is text in the Prometheus format, made by the official client library from the numbers of the moment: nothing
-is registered globally and nothing is counted twice. Only this module knows that library.
+prometheus_client renders the page from the current values, without its global registry or its own counters. No other
+module imports that library.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from dfs.net.sockets import LOOK_AGAIN_S, AddressNotReady, address_text, listeni
 
 CONNECTIONS_MAX = 4
 REQUEST_SIZE_MAX = 8192  # bytes of a request with its headers
-CONNECTION_TIME_MAX_S = 5.0  # for the request and its answer
+CONNECTION_TIME_MAX_S = 5.0  # for the request and the response together
 ACCEPT_PAUSE_S = 0.02
-ACCEPT_TIMEOUT_S = 0.5  # how late a stop may be noticed
+ACCEPT_TIMEOUT_S = 0.5  # bounds the delay of a stop
 PAGE_AGE_MAX_S = 1.0
 PATH = "/metrics"
-CONTENT_TYPE_TEXT = "text/plain; charset=utf-8"  # of a refusal
+CONTENT_TYPE_TEXT = "text/plain; charset=utf-8"  # of an error response
 Family: TypeAlias = Metric
 Labelled: TypeAlias = Mapping[tuple[str, ...], float]
 
@@ -46,18 +46,18 @@ log = get_logger(__name__)
 
 
 class MetricsPort:
-    """A port that serves one page. Listens once made, or as soon as this machine has its address; `close` it."""
+    """An HTTP port that serves one page. It listens as soon as its address is available, until `close`."""
 
     def __init__(self, address: str, make_page: Callable[[], bytes]) -> None:
-        """Raise `ConfigError` when the port can never be had (port 0: any free one). `make_page` runs in a thread."""
+        """Raise `ConfigError` if binding fails permanently. Port 0 selects any port; `make_page` runs in a thread."""
         self._make_page = make_page
         self._configured = address
-        self.address = ""  # where it listens
+        self.address = ""  # the bound address
         self._socket: socket.socket | None = None
         try:
             self._open()
         except AddressNotReady as error:
-            action = "the daemon works without metrics until it can be had"
+            action = "running without metrics until the address is available"
             log.error("metrics_port_failed", address=address, reason=error.message, action=action)
         self._lock = threading.Lock()
         self._readers: dict[threading.Thread, socket.socket] = {}  # the oldest first
@@ -68,7 +68,7 @@ class MetricsPort:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop listening; a connection in progress ends by itself."""
+        """Stop listening. Open connections finish or time out on their own."""
         self._stop.set()
         self._thread.join()
         if self._socket is not None:
@@ -91,7 +91,7 @@ class MetricsPort:
         while not self._stop.wait(ACCEPT_PAUSE_S):
             try:
                 connection, _ = sock.accept()
-            except OSError:  # nobody came, or who came has gone
+            except OSError:  # the accept timed out, or the peer has already disconnected
                 continue
             self._make_room()
             reader = threading.Thread(target=self._serve, args=(connection,), name="dfs metrics reader", daemon=True)
@@ -99,18 +99,18 @@ class MetricsPort:
                 self._readers[reader] = connection
             try:
                 reader.start()
-            except RuntimeError as error:  # the system has no thread for us: the next reader may have better luck
+            except RuntimeError as error:  # out of threads; a later connection may succeed
                 log.warning("metrics_reader_failed", reason=str(error))
                 with self._lock:
                     del self._readers[reader]
                 connection.close()
 
     def _make_room(self) -> None:
-        """Let go of whoever has been here longest when too many are, and wait for its thread."""
+        """At the connection limit, disconnect the oldest client and wait for its thread."""
         with self._lock:
             readers = list(self._readers.items())
         for reader, connection in readers[: max(0, len(readers) - CONNECTIONS_MAX + 1)]:
-            with contextlib.suppress(OSError):  # it went by itself
+            with contextlib.suppress(OSError):  # already disconnected
                 connection.shutdown(socket.SHUT_RDWR)
             reader.join(CONNECTION_TIME_MAX_S)
 
@@ -120,7 +120,7 @@ class MetricsPort:
                 self._answer(connection, Deadline.after(CONNECTION_TIME_MAX_S))
         except (OSError, DfsError) as error:
             log.debug("metrics_reader_failed", reason=error)
-        except Exception:  # a thread root: the next reader may have better luck
+        except Exception:  # a bug must not affect later requests
             log.exception("metrics_failed")
         finally:
             with self._lock:
@@ -156,7 +156,7 @@ class MetricsPort:
 
 
 class BadRequestError(Exception):
-    """What came is no request that is served here."""
+    """A malformed or oversized HTTP request."""
 
     def __init__(self, status: bytes) -> None:
         super().__init__(status)
@@ -181,7 +181,7 @@ def request_of(connection: socket.socket, deadline: Deadline) -> tuple[str, str]
 
 
 def _send(connection: socket.socket, data: bytes, deadline: Deadline) -> None:
-    """Send all within the deadline, however slowly the peer takes it."""
+    """Send all of `data` before the deadline, which also bounds a slow reader."""
     view = memoryview(data)
     while view:
         connection.settimeout(deadline.check("sending metrics"))
@@ -191,7 +191,7 @@ def _send(connection: socket.socket, data: bytes, deadline: Deadline) -> None:
 
 
 def open_metrics_port(address: str, make_page: Callable[[], bytes]) -> MetricsPort | None:
-    """Return the port, None when it cannot be had: that is no reason not to keep files."""
+    """Open the metrics port. On failure, log the error and return None, so that the daemon runs without metrics."""
     try:
         return MetricsPort(address, make_page)
     except DfsError as error:
@@ -200,12 +200,12 @@ def open_metrics_port(address: str, make_page: Callable[[], bytes]) -> MetricsPo
 
 
 def gauge(name: str, text: str, value: float | Labelled, labels: tuple[str, ...] = ()) -> Family:
-    """Return a number that goes up and down, or one for each combination of label values."""
+    """Return a gauge with one value, or with one value for each combination of labels."""
     return _filled(GaugeMetricFamily(name, text, labels=labels), value)
 
 
 def counter(name: str, text: str, value: float | Labelled, labels: tuple[str, ...] = ()) -> Family:
-    """Return a number that only grows; `name` without the `_total` that the format adds."""
+    """Return a counter. `name` omits the `_total` suffix, which the format adds."""
     return _filled(CounterMetricFamily(name, text, labels=labels), value)
 
 
@@ -235,7 +235,7 @@ class _Families(Collector):
 
 
 def page_of(collect: Callable[[], Iterable[Family]]) -> Callable[[], bytes]:
-    """Return a function that makes the page: what `collect` returns, and what is known of this process."""
+    """Return a function that renders the metrics from `collect` and the standard process metrics."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Families(collect))
     ProcessCollector(registry=registry)

@@ -1,6 +1,7 @@
-"""The pieces that messages are made of: statuses, places, reports and ids of calls.
+"""The structs that messages contain: statuses, chunk locations, reports and call IDs.
 
-Sizes are bytes, times are milliseconds since 1970 unless a name ends in `_s`.
+Sizes are in bytes. A name ending in `_s`, `_ms`, `_us` or `_ns` gives the unit of a time; timestamps count from the
+Unix epoch.
 """
 
 from __future__ import annotations
@@ -12,17 +13,18 @@ import msgspec
 
 from dfs.ids import ChunkHandle, ServerId, SessionId
 
-SYSTEM_XATTRS: Final = "system."  # begins the names of extended attributes that systems understand, as ACLs
+SYSTEM_XATTRS: Final = "system."  # prefix of the extended attributes that the kernel interprets, such as ACLs
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
-    """Base of the pieces that messages are made of."""
+    """Base class of the structs that messages contain."""
 
 
 class CallId(Part, frozen=True, array_like=True, gc=False):
-    """Names one replicated call for ever. Results of calls before `first_unacked` may be forgotten.
+    """The unique ID of a replicated call, used to apply it exactly once.
 
-    `sequence` starts at 1 and grows by 1 per new call of a session; a resend repeats it.
+    `sequence` starts at 1 and increases by 1 for each new call of a session; a retry repeats it. The masters may
+    discard the stored results of calls before `first_unacked`.
     """
 
     session: SessionId
@@ -36,32 +38,31 @@ class Kind(enum.IntEnum):
 
 
 class FileStatus(Part, frozen=True, array_like=True, gc=False):
-    """What `stat` tells. For a directory the counts are of its whole subtree, itself not counted.
+    """The result of `stat`. The counts of a directory cover its whole subtree, excluding the directory itself.
 
-    Symbolic links, pipes, sockets and devices are of kind FILE, as older clients know no other; their mode tells them
-    apart.
+    Symbolic links, FIFOs, sockets and devices have the kind FILE, because older clients know no other kinds. `mode`
+    distinguishes them.
     """
 
-    path: str  # the full path; in a ListDirectoryReply the name only
+    path: str  # the full path; in a ListDirectoryReply, relative to the listed directory
     kind: Kind
-    size: int  # bytes; of a directory: all files below
-    stored_size: int  # size times replication, likewise summed
+    size: int  # for a directory, the total of all files below it
+    stored_size: int  # size times replication, summed in the same way
     mtime_ms: int
-    inode: int  # grows with each created file or directory; what is in a snapshot or was restored has the one it had
-    version: int  # of a file: grows with each change of content
+    inode: int  # a file in a snapshot keeps its inode; from feature level 3 on, a restored file gets a new one
+    version: int  # of a file; increases with each content change
     replication: int  # 0 for a directory
     extent_count: int  # 0 for a directory
     file_count: int = 0
     directory_count: int = 0
-    mode: int = 0  # as st_mode: type and permissions; 0: the master is of an earlier release and knows none of these
+    mode: int = 0  # st_mode; 0 if the master predates attributes, and then the fields below are defaults
     uid: int = 0
     gid: int = 0
-    mtime_us: int = 0  # microseconds since 1970; `mtime_ms` is the same time
-    ctime_us: int = 0  # when content, attributes or name changed last
-    link: bytes = b""  # what a symbolic link names; `size` is its length
-    xattrs: tuple[
-        tuple[str, bytes], ...
-    ] = ()  # extended attributes by name: those of SYSTEM_XATTRS, all where they were asked for
+    mtime_us: int = 0  # the same time as `mtime_ms`, in microseconds
+    ctime_us: int = 0  # the last change of content, attributes or name
+    link: bytes = b""  # the target of a symbolic link; `size` is its length
+    # Extended attributes, sorted by name: all of them if requested, otherwise only those under SYSTEM_XATTRS.
+    xattrs: tuple[tuple[str, bytes], ...] = ()
     link_count: int = 1  # names of a file, including those in deleted directories in the trash; 0: it has no live name
     mtime_rest_ns: int = 0  # nanoseconds to add to `mtime_us`, 0 to 999
     hole_size: int = 0  # bytes of a file that are holes and take no space
@@ -73,21 +74,23 @@ class FileStatus(Part, frozen=True, array_like=True, gc=False):
 
 
 class ListedDirectory(Part, frozen=True, array_like=True, gc=False):
-    """The entries of a directory in columns, by name.
+    """The entries of a directory in columnar form, sorted by name.
 
-    `is_long`: there are too many for that, or files that grow, whose size their servers know; so none is told."""
+    `is_long` means that the columns are empty: the directory has too many entries, or contains a file with an open
+    tail, whose size only its chunk servers know.
+    """
 
-    path: str  # relative to the asked directory
-    names: bytes = b""  # UTF-8, a NUL before each
-    sizes: tuple[int, ...] = ()  # bytes of a file; -1 of a directory, -2 of a symbolic link, a pipe or a socket
-    times_ms: tuple[int, ...] = ()  # of files; 0 of all else
-    undated: tuple[int, ...] = ()  # indexes of files whose time is that of their making, and of no content before it
-    links: tuple[bytes, ...] = ()  # of those with the size -2: what a link names, empty when it is none
+    path: str  # relative to the requested directory
+    names: bytes = b""  # UTF-8, each name preceded by NUL
+    sizes: tuple[int, ...] = ()  # the size of a regular file; -1 for a directory, -2 for any other type
+    times_ms: tuple[int, ...] = ()  # the mtime of a regular file, otherwise 0
+    undated: tuple[int, ...] = ()  # indexes of files unchanged since creation, whose mtime is the creation time
+    links: tuple[bytes, ...] = ()  # for each entry of size -2, the symbolic link target or b""
     is_long: bool = False
 
 
 class ServerInfo(Part, frozen=True, array_like=True, gc=False):
-    """A chunk server as clients need it."""
+    """The identity, address and liveness of a chunk server, as reported to clients."""
 
     server_id: ServerId
     name: str
@@ -97,9 +100,9 @@ class ServerInfo(Part, frozen=True, array_like=True, gc=False):
 
 
 class LocatedExtent(Part, frozen=True, array_like=True, gc=False):
-    """Bytes [`chunk_offset`, +`length`) of a sealed chunk. Extents of a reply follow each other in the file.
+    """Bytes [`chunk_offset`, +`length`) of a sealed chunk. The extents of a reply are contiguous in the file.
 
-    A hole has the handle of 16 zero bytes and no replicas; its chunk would be as long as it is, and all zeros.
+    A hole has a handle of 16 zero bytes and no replicas, and is described as an all-zero chunk of the hole's length.
     """
 
     handle: ChunkHandle
@@ -109,7 +112,7 @@ class LocatedExtent(Part, frozen=True, array_like=True, gc=False):
     chunk_crc: int  # CRC32C of the whole chunk
     token: bytes  # READ token
     replicas: tuple[int, ...]  # indexes into `servers` of the reply, live ones first
-    content: bytes = b""  # all bytes of an inline chunk
+    content: bytes = b""  # the data of an inline chunk
 
 
 class AllocatedChunk(Part, frozen=True, array_like=True, gc=False):
@@ -119,20 +122,20 @@ class AllocatedChunk(Part, frozen=True, array_like=True, gc=False):
 
 
 class NewChunk(Part, frozen=True, array_like=True, gc=False):
-    """A chunk that was written and acknowledged by `servers` and now becomes known to the masters."""
+    """A chunk that `servers` have stored and acknowledged, and that this call registers with the masters."""
 
     handle: ChunkHandle
     length: int
     crc: int
     servers: tuple[ServerId, ...]
-    content: bytes = b""  # of an inline chunk: it is on no server, and the leader draws its handle
+    content: bytes = b""  # the data of an inline chunk, which has no servers; the leader generates its handle
 
 
 HOLE_NUMBER = -1
 
 
 class NewExtent(Part, frozen=True, array_like=True, gc=False):
-    """A range of the call's `chunks[chunk]`; HOLE_NUMBER for a hole of this `length`, with `offset` 0."""
+    """A range of `chunks[chunk]` of the same message. For a hole, `chunk` is HOLE_NUMBER and `offset` is 0."""
 
     chunk: int
     offset: int
@@ -140,19 +143,19 @@ class NewExtent(Part, frozen=True, array_like=True, gc=False):
 
 
 class NewAttributes(Part, frozen=True, array_like=True, gc=False):
-    """Attributes that a call gives to a file or directory. What is None stays as it is, or gets the default.
+    """Attributes to set on a file or directory. None keeps the current value, or selects the default for a new entry.
 
-    A new file has the mode 0644, a directory 0755; they belong to their creator, who is user and group 0 if not given.
+    The default mode is 0644 for a file and 0755 for a directory. The default owner is `creator`, or else 0:0.
     """
 
-    mode: int | None = None  # permissions; a type in it counts for `CreateFile` only
+    mode: int | None = None  # permissions; only `CreateFile` uses the file type bits
     uid: int | None = None
     gid: int | None = None
-    mtime_us: int | None = None  # microseconds since 1970; TIME_NOW: the time of the call
-    xattrs: tuple[tuple[str, bytes | None], ...] = ()  # to be set, or removed (None)
-    drops_xattrs: bool = False  # those that are not in `xattrs` go
-    xattr_flags: int = 0  # as of setxattr(2): 1: there must be none of these names yet, 2: there must be
-    creator: tuple[int, int] | None = None  # user and group of what is new; what is there keeps its own
+    mtime_us: int | None = None  # TIME_NOW selects the time of the call
+    xattrs: tuple[tuple[str, bytes | None], ...] = ()  # attributes to set; the value None removes one
+    drops_xattrs: bool = False  # remove all extended attributes that are not in `xattrs`
+    xattr_flags: int = 0  # as in setxattr(2): 1 is XATTR_CREATE, 2 is XATTR_REPLACE
+    creator: tuple[int, int] | None = None  # UID and GID for new entries; existing entries keep their owner
     mtime_rest_ns: int = 0  # nanoseconds to add to `mtime_us`, 0 to 999; dropped before feature level 3
 
 
@@ -161,20 +164,21 @@ TIME_MS_MAX = 253_402_300_799_999  # the end of the year 9999
 
 
 class PackedFile(Part, frozen=True, array_like=True, gc=False):
-    """One of many files that one call stores: ranges of the call's chunks, which the files share.
+    """One file of a CommitMany or CommitTogether. Its extents refer to the call's chunks, which the files share.
 
-    `version` 0: the call says whether an existing file may be replaced; another one: the file must still have it. In a
-    CommitMany without `attributes` it then keeps its time and its replication, too."""
+    If `version` is 0, the call's `overwrite` decides whether an existing file is replaced. Otherwise the file must
+    still have that version; in a CommitMany without `attributes` it then keeps its mtime and replication.
+    """
 
     path: str
     extents: tuple[NewExtent, ...]
-    mtime_ms: int = 0  # 0 = now
+    mtime_ms: int = 0  # 0 = the time of the call
     version: int = 0
     attributes: NewAttributes | None = None
 
 
 class FileFailure(Part, frozen=True, array_like=True, gc=False):
-    """Why number `index` of the files of one call was not stored; `code` is that of the error."""
+    """The error that prevented `files[index]` of a call from being stored. `code` is the error code."""
 
     index: int
     code: str
@@ -182,21 +186,24 @@ class FileFailure(Part, frozen=True, array_like=True, gc=False):
 
 
 class LocatedChunk(Part, frozen=True, array_like=True, gc=False):
-    """A sealed chunk that files of one reply share."""
+    """A sealed chunk, shared by the files of one LocateManyReply."""
 
     handle: ChunkHandle
     length: int
     crc: int
     token: bytes  # READ token
     replicas: tuple[int, ...]  # indexes into `servers` of the reply, live ones first
-    content: bytes = b""  # all bytes of an inline chunk
+    content: bytes = b""  # the data of an inline chunk
 
 
 class LocatedFile(Part, frozen=True, array_like=True, gc=False):
-    """A file or directory below the asked one. A file of more extents than a reply takes, or one that records are
-    being appended to, has `is_partial` set: locate it by itself."""
+    """A file or directory in a LocateManyReply.
 
-    path: str  # relative to the asked directory
+    `is_partial` means that the file has too many extents for the reply, or an open tail. The client must then send a
+    separate Locate for it.
+    """
+
+    path: str  # relative to the requested directory
     kind: Kind
     size: int
     mtime_ms: int
@@ -204,7 +211,7 @@ class LocatedFile(Part, frozen=True, array_like=True, gc=False):
     replication: int
     extents: tuple[NewExtent, ...]  # ranges of the reply's chunks
     is_partial: bool = False
-    mode: int = 0  # these as in FileStatus
+    mode: int = 0  # this field and the following ones are as in FileStatus
     uid: int = 0
     gid: int = 0
     mtime_us: int = 0
@@ -216,7 +223,7 @@ class LocatedFile(Part, frozen=True, array_like=True, gc=False):
 
 class TrashEntry(Part, frozen=True, array_like=True, gc=False):
     trash_id: int
-    path: str  # where it was deleted from, and where undelete puts it
+    path: str  # the original path, to which undelete restores the entry
     kind: Kind
     size: int
     deleted_ms: int
@@ -224,7 +231,7 @@ class TrashEntry(Part, frozen=True, array_like=True, gc=False):
 
 
 class SnapshotStatus(Part, frozen=True, array_like=True):
-    """A snapshot of a directory. The sizes are of its files; what it shares with live files costs no space."""
+    """A snapshot of a directory. The sizes cover all its files, although data shared with live files uses no space."""
 
     directory: str
     name: str
@@ -236,7 +243,7 @@ class SnapshotStatus(Part, frozen=True, array_like=True):
 
 
 class QuotaStatus(Part, frozen=True, array_like=True):
-    """The limits of a directory, 0 = none, and what is used of them: all that is live below it, itself not counted."""
+    """The quota limits of a directory (0 = unlimited) and their use by all live entries below it."""
 
     path: str
     names: int  # files and directories
@@ -246,7 +253,7 @@ class QuotaStatus(Part, frozen=True, array_like=True):
 
 
 class ReplicaReport(Part, frozen=True, array_like=True, gc=False):
-    """A chunk that a server holds."""
+    """A replica stored on a chunk server."""
 
     handle: ChunkHandle
     length: int
@@ -254,7 +261,7 @@ class ReplicaReport(Part, frozen=True, array_like=True, gc=False):
 
 
 class DiskReport(Part, frozen=True, array_like=True):
-    """One data directory. `state`: ok, full, failed. `quarantined_*`: damaged files in its quarantine."""
+    """One data directory. `state` is ok, full or failed. `quarantined_*` count its quarantined corrupt files."""
 
     path: str
     capacity: int
@@ -267,28 +274,30 @@ class DiskReport(Part, frozen=True, array_like=True):
 
 
 class DeleteReplica(Part, frozen=True, array_like=True):
-    """An order: remove this replica. Reported back in `Heartbeat.removed`."""
+    """An order to delete a replica. The chunk server confirms it in `Heartbeat.removed`."""
 
     handle: ChunkHandle
 
 
 class CopyReplica(Part, frozen=True, array_like=True):
-    """An order: fetch this sealed chunk from one of `sources`, verify it, publish it. Reported back in
-    `Heartbeat.added`, or in `Heartbeat.copy_failures`."""
+    """An order to fetch a sealed chunk from one of `sources`, verify it and publish it.
+
+    The chunk server reports the result in `Heartbeat.added` or `Heartbeat.copy_failures`.
+    """
 
     handle: ChunkHandle
     length: int
     crc: int  # CRC32C of the whole chunk
-    sources: tuple[str, ...]  # addresses of servers that hold it, the best one first
+    sources: tuple[str, ...]  # addresses of servers that have a replica, the preferred one first
     token: bytes  # READ token
-    is_urgent: bool = False  # one live replica is left: before all others, and without a rate limit
+    is_urgent: bool = False  # only one live replica is left: copy it first, without a rate limit
 
 
-COPY_GAVE_WAY = "gave_way"  # an urgent order took its place: no failure, and no error has this code
+COPY_GAVE_WAY = "gave_way"  # the order was preempted by an urgent one; this is not a failure or an error code
 
 
 class CopyFailure(Part, frozen=True, array_like=True):
-    """An order to copy that came to nothing; `code` is that of the error, or COPY_GAVE_WAY."""
+    """A copy order that did not complete. `code` is an error code or COPY_GAVE_WAY."""
 
     handle: ChunkHandle
     code: str
@@ -296,26 +305,29 @@ class CopyFailure(Part, frozen=True, array_like=True):
 
 
 class ScrubStatus(Part, frozen=True, array_like=True):
-    """How far a chunk server's scrubber is in verifying all that it holds."""
+    """The progress of a chunk server's scrubber."""
 
     verified_count: int = 0  # replicas verified since the daemon started
     verified_size: int = 0  # bytes
-    corrupt_count: int = 0  # replicas found damaged or gone since then, by the scrubber or by a reader
-    lap_progress: float = 0.0  # of the present walk over all replicas, 0.0 to 1.0
-    last_lap_ms: int = 0  # when the last whole walk ended; 0 = never yet
+    corrupt_count: int = 0  # replicas that the scrubber or a reader found corrupt or missing since then
+    lap_progress: float = 0.0  # of the current pass over all replicas, 0.0 to 1.0
+    last_lap_ms: int = 0  # when the last complete pass ended; 0 = never
 
 
 class CheckpointStatus(Part, frozen=True, array_like=True):
-    """A checkpoint of one master. `index`: the last log entry that it holds."""
+    """A master's checkpoint. `index` is the last log entry that it includes."""
 
     index: int
     size: int  # bytes
     age_s: float  # since it was written
-    duration_s: float = 0.0  # that writing it took, when it was asked for
+    duration_s: float = 0.0  # time taken to write it, if it was written on request
 
 
 class MasterStatus(Part, frozen=True, array_like=True):
-    """One master's own view. `role`: leader, follower, candidate, joining (its disk was empty), stopped."""
+    """A master's view of itself.
+
+    `role` is leader, follower, candidate, joining (it started with an empty data directory) or stopped.
+    """
 
     name: str
     role: str
@@ -328,50 +340,51 @@ class MasterStatus(Part, frozen=True, array_like=True):
     checkpoint_index: int = 0  # log index of the newest checkpoint on its disk, 0 when there is none
     checkpoint_size: int = 0  # bytes
     checkpoint_age_s: float = -1.0
-    stale_s: float = -1.0  # its state is at most so old; -1.0 when it cannot tell
-    unexpected_count: int = 0  # errors since its start that its code did not expect; each is in its log
-    level: int = 1  # the newest that its program understands (dfs.feature_level)
-    state_level: int = 1  # the one that its replicated state is at
-    clock_ms: int = 0  # its time of day when it answered; 0: a program that does not tell
+    stale_s: float = -1.0  # upper bound on the staleness of its state; -1.0 if unknown
+    unexpected_count: int = 0  # unexpected exceptions logged since the daemon started
+    level: int = 1  # the highest feature level that the daemon supports
+    state_level: int = 1  # the feature level of its replicated state
+    clock_ms: int = 0  # its wall-clock time when it replied; 0 from older masters
 
 
 class BalanceStatus(Part, frozen=True, array_like=True):
-    """How evenly chunk servers are filled. `state`: off, even, running, waiting (repair goes first),
-    settled (uneven, but no single chunk can be moved to better it), stopped.
+    """The status of rebalancing.
 
-    A server's fill is the share of its room (its replicas and what is free) that replicas take, 0.0 to 1.0."""
+    `state` is off, even, running, waiting (repair has priority), settled (uneven, but no single move would improve it)
+    or stopped. A server's utilization is its replica bytes divided by replica bytes plus free space.
+    """
 
     state: str = "off"
-    threshold: float = 0.0  # a wider spread than that is balanced
-    spread: float = 0.0  # between the fullest and the emptiest server
+    threshold: float = 0.0  # the leader rebalances when `spread` exceeds this
+    spread: float = 0.0  # difference in utilization between the fullest and the emptiest server, 0.0 to 1.0
     left_size: int = 0  # bytes to move
-    rate: int = 0  # bytes per second, lately
-    eta_s: float = -1.0  # -1.0 when it cannot be told
+    rate: int = 0  # recent throughput in bytes per second
+    eta_s: float = -1.0  # -1.0 if unknown
 
 
 class HealingStatus(Part, frozen=True, array_like=True):
-    """What the leader does to bring every chunk to its goal. Counts are of chunks, sizes bytes to copy."""
+    """The leader's progress in re-replicating chunks. Counts are chunks; sizes are bytes to copy."""
 
-    waiting: tuple[int, ...] = (0, 0, 0)  # chunks to copy by live replicas: none (no source!), one, more
+    waiting: tuple[int, ...] = (0, 0, 0)  # queued chunks with zero, one, and several live replicas
     waiting_size: int = 0
-    deferred_count: int = 0  # chunks that wait for a silent server until repair_after, or for the end of maintenance
-    blocked_count: int = 0  # of `waiting`: chunks for which no server can take a copy
+    deferred_count: int = 0  # chunks on an unresponsive server, deferred until repair_after or the end of maintenance
+    blocked_count: int = 0  # chunks in `waiting` for which no server can accept a replica
     blocked_reason: str = ""
-    copying_count: int = 0  # orders that chunk servers have
-    copied_count: int = 0  # since this leader began
+    copying_count: int = 0  # copy orders in progress on chunk servers
+    copied_count: int = 0  # since this master became leader
     copied_size: int = 0
     failed_count: int = 0
-    rate: int = 0  # bytes per second, lately
-    eta_s: float = -1.0  # until nothing waits; -1.0 when it cannot be told
+    rate: int = 0  # recent throughput in bytes per second
+    eta_s: float = -1.0  # until the queue is empty; -1.0 if unknown
     safe_eta_s: float = -1.0  # until no chunk is down to one live replica
     surplus_count: int = 0  # chunks with more live replicas than their goal
-    misplaced_count: int = 0  # chunks in one rack that could be in several
-    is_surveyed: bool = False  # false until this leader has looked at the whole chunk map once
+    misplaced_count: int = 0  # chunks whose replicas are all in one rack, but could span several
+    is_surveyed: bool = False  # whether this leader has scanned the whole chunk map once
     balance: BalanceStatus = BalanceStatus()
 
 
 class PlannedMove(Part, frozen=True, array_like=True):
-    """Bytes that balance takes from one server to another; both by name."""
+    """Bytes that rebalancing will move from one server to another. Both are given by name."""
 
     source: str
     target: str
@@ -379,30 +392,31 @@ class PlannedMove(Part, frozen=True, array_like=True):
 
 
 class ServerStatus(Part, frozen=True, array_like=True):
-    """The leader's view of a chunk server. `state`: alive, slow, late, dead.
+    """The leader's view of a chunk server. `state` is alive, slow, late or dead.
 
-    `mode`: what an administrator wants of it: "", draining, drained (safe to power off), maintenance."""
+    `mode` is the administrative state: "", draining, drained (safe to power off) or maintenance.
+    """
 
     info: ServerInfo
     state: str
-    heartbeat_age_s: float  # -1.0 when this leader never heard from it
+    heartbeat_age_s: float  # -1.0 if this leader has received no heartbeat from it
     capacity: int
     free: int
     chunk_count: int
     disks: tuple[DiskReport, ...]
     mode: str = ""
     mode_until_ms: int = 0  # when maintenance ends
-    left_count: int = 0  # of a draining server: chunks that still need a copy elsewhere
-    left_size: int = 0  # bytes of these copies
-    stored_size: int = 0  # bytes of its replicas by the chunk map
-    disk_wait_ms: int = 0  # how long a small synced write takes on its slowest disk
-    unexpected_count: int = 0  # errors since its start that its code did not expect; each is in its log
-    level: int = 1  # the newest that its program understands (dfs.feature_level)
-    clock_ahead_ms: int = 0  # how far its time of day is before the cluster's; negative: behind
+    left_count: int = 0  # chunks on a draining server that still need a replica elsewhere
+    left_size: int = 0  # total size of those chunks
+    stored_size: int = 0  # total size of its replicas according to the chunk map
+    disk_wait_ms: int = 0  # latency of a small write and fsync on its slowest disk
+    unexpected_count: int = 0  # unexpected exceptions logged since the daemon started
+    level: int = 1  # the highest feature level that the daemon supports
+    clock_ahead_ms: int = 0  # how far its clock is ahead of the cluster's; negative if behind
 
 
 class SpaceStatus(Part, frozen=True, array_like=True):
-    """All counted in the replicated state. Sizes are logical unless they say stored (summed over replicas)."""
+    """Space usage according to the replicated state. `stored` sizes count every replica; other sizes are logical."""
 
     file_count: int
     directory_count: int
@@ -417,11 +431,11 @@ class SpaceStatus(Part, frozen=True, array_like=True):
     under_replicated_live: int  # the same, counting live servers only
     missing: int  # chunks without any live replica
     snapshot_count: int = 0
-    snapshot_size: int = 0  # bytes of the files in all snapshots; what they share with live files costs no space
+    snapshot_size: int = 0  # total size of all snapshots, including data shared with live files
     single: int = 0  # chunks with exactly one live replica whose goal is higher
-    unclaimed_count: int = 0  # chunks that servers hold and no file has: of puts that go on, or never ended
+    unclaimed_count: int = 0  # chunks on servers that belong to no file: uploads in progress or never completed
     unclaimed_stored_size: int = 0
-    inline_count: int = 0  # chunks whose bytes are in the replicated state, not on chunk servers yet
+    inline_count: int = 0  # chunks whose data is still in the replicated state, not on chunk servers
     inline_size: int = 0
     unlinked_count: int = 0  # deleted files that are kept because a mount may have them open
     unlinked_size: int = 0
@@ -438,9 +452,9 @@ class SurveyedExtent(Part, frozen=True, array_like=True, gc=False):
 
 
 class SurveyedFile(Part, frozen=True, array_like=True):
-    """A file, or the part of it that begins with extent number `first_extent`, as one page of a survey tells it."""
+    """A file in a SurveyFilesReply, or the part of it that starts at extent number `first_extent`."""
 
-    path: str  # below the surveyed path; "" when that one is the file itself
+    path: str  # relative to the surveyed path; "" if that path is the file itself
     size: int
     replication: int
     version: int
@@ -450,10 +464,11 @@ class SurveyedFile(Part, frozen=True, array_like=True):
 
 
 class SurveyedChunk(Part, frozen=True, array_like=True):
-    """A chunk with its registered replicas. `goal`: the highest replication of all files that use it.
+    """A chunk with its registered replicas. `goal` is the highest replication of all files that use it.
 
-    `is_open`: records are being appended to it; `replicas` is its chain, and its length and CRC are not known yet.
-    `is_inline`: the masters have its bytes; it will be stored on chunk servers later."""
+    If `is_open`, the chunk is an open tail: `replicas` is its chain, and its length and CRC are not final. If
+    `is_inline`, the masters hold its data and will move it to chunk servers later.
+    """
 
     handle: ChunkHandle
     length: int
@@ -466,18 +481,18 @@ class SurveyedChunk(Part, frozen=True, array_like=True):
 
 
 class ServerLoad(Part, frozen=True, array_like=True):
-    """What a chunk server was busy with at its last heartbeat."""
+    """The load of a chunk server at its last heartbeat."""
 
     server_id: ServerId
     active_streams: int
-    disk_wait_ms: int  # how long a small synced write took lately on its slowest working disk
-    copying: int  # orders to copy that wait or are under way there
-    deleting: int  # orders to delete that the leader holds for it
+    disk_wait_ms: int  # recent latency of a small write and fsync on its slowest working disk
+    copying: int  # copy orders queued or running on the server
+    deleting: int  # delete orders that the leader has queued for it
     scrub: ScrubStatus
 
 
 class HealingRules(Part, frozen=True, array_like=True):
-    """The cluster's times that decide when something is done about a lost replica or a deleted file."""
+    """The configured intervals that control failure detection, repair and garbage collection."""
 
     heartbeat_interval_s: float
     dead_after_s: float
@@ -487,50 +502,50 @@ class HealingRules(Part, frozen=True, array_like=True):
 
 
 class AppenderState(Part, frozen=True, array_like=True):
-    """What is kept of one appender of a file: its last record, and where its latest records stand in the file."""
+    """The deduplication state of one appender: its last sequence number and the offsets of its latest records."""
 
-    appender: bytes  # 16 bytes, drawn by the appender
+    appender: bytes  # a 16-byte ID generated by the appender
     last_sequence: int
-    offsets: tuple[int, ...]  # in the file, of the last len(offsets) records
+    offsets: tuple[int, ...]  # file offsets of the last len(offsets) records
 
 
 class RecordGroup(Part, frozen=True, array_like=True):
-    """Consecutive records of one appender, in order; their bytes stand one after the other."""
+    """Consecutive records of one appender. Their data is concatenated in order in the payload."""
 
     appender: bytes
     first_sequence: int  # of the first record; an appender counts from 1
-    first_unacked: int  # offsets of records before it may be forgotten
+    first_unacked: int  # the offsets of earlier records may be discarded
     lengths: tuple[int, ...]
     crcs: tuple[int, ...]  # CRC32C of each record, computed by its writer
-    is_closing: bool = False  # the appender has heard of all before, and will not come back
+    is_closing: bool = False  # the appender has received all earlier acknowledgements and is closing
 
 
 class LocatedTail(Part, frozen=True, array_like=True):
-    """The open tail of a file: what is appended stands there, from file offset `base` on."""
+    """The open tail of a file: the chunk that receives appended records, starting at file offset `base`."""
 
     handle: ChunkHandle
     base: int
-    token: bytes  # READ, or for an appender APPEND
+    token: bytes  # READ token, or APPEND token for an appender
     chain: tuple[int, ...]  # indexes into `servers` of the reply, head first
 
 
 class HeldTail(Part, frozen=True, array_like=True):
-    """A tail that a chunk server holds, and how much of it is durable there."""
+    """A tail on a chunk server, and its durable length there."""
 
     handle: ChunkHandle
     length: int
 
 
-LOCK_END = 1 << 63  # of a lock that reaches to the end of its file, however long that gets
+LOCK_END = 1 << 63  # the `end` of a lock that extends to the end of the file, however large it grows
 
 
 class FileLock(Part, frozen=True, array_like=True, gc=False):
-    """A lock on bytes [start, end) of a file, of one of the two kinds that do not see each other: flock and fcntl."""
+    """A lock on bytes [start, end) of a file. flock and fcntl locks do not conflict with each other."""
 
     inode: int
-    owner: int  # a number of its holder's own: of a process, or of an open file
+    owner: int  # identifies a process or an open file within the lock holder
     is_flock: bool
     is_exclusive: bool
     start: int
     end: int
-    pid: int = 0  # of the program, on the machine of the holder
+    pid: int = 0  # of the locking process on the holder's machine

@@ -1,7 +1,7 @@
-"""What the name service says about the names of machines, kept for when it is slow or down.
+"""A caching host name resolver that tolerates a slow or unavailable name server.
 
-A name server that is down costs a look-up 5 s and more, which is longer than a connection may take. So a look-up goes
-on after whoever asked has given up, and the next one finds its answer.
+With a name server down, a lookup takes 5 s or more, which exceeds the connect timeout. A lookup therefore continues in
+the background after its caller times out, and the next caller finds the result in the cache.
 """
 
 from __future__ import annotations
@@ -17,35 +17,35 @@ from typing import Any, Final, NamedTuple
 
 from dfs.clock import SYSTEM_CLOCK, Clock
 
-FRESH_S: Final = 5.0  # an answer so young is used as it is
-KNOWN_MAX: Final = 4096  # names; when there are more, all are asked for anew
-REFRESH_WAIT_S: Final = 0.2  # for a newer answer, while there is an old one
+FRESH_S: Final = 5.0  # a cached result younger than this is used without a new lookup
+KNOWN_MAX: Final = 4096  # cached host names; the cache is cleared when it is full
+REFRESH_WAIT_S: Final = 0.2  # how long to wait for a refresh before using a stale result
 
 
-class Place(NamedTuple):
-    """An address of a name, with port 0."""
+class ResolvedAddress(NamedTuple):
+    """One result of getaddrinfo, with port 0."""
 
     family: int
     kind: int
     protocol: int
-    name: Any  # as sockets take it
+    name: Any  # the socket address tuple
 
     def at(self, port: int) -> Any:
-        """Return the name of a socket there."""
+        """Return the socket address with the given port."""
         return (self.name[0], port, *self.name[2:])
 
     @property
     def host(self) -> str:
-        """The address as text; of a link-local one with its interface."""
+        """The IP address as text, including the scope of a link-local address."""
         is_scoped = len(self.name) > 3 and self.name[3] and "%" not in self.name[0]
         return f"{self.name[0]}%{self.name[3]}" if is_scoped else str(self.name[0])
 
 
-Places = tuple[Place, ...]
+ResolvedAddresses = tuple[ResolvedAddress, ...]
 
 
 def is_name(host: str) -> bool:
-    """Whether the name service must be asked about `host`, which is no IP address then."""
+    """Return whether `host` is a host name rather than an IP address."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -53,22 +53,22 @@ def is_name(host: str) -> bool:
     return False
 
 
-class Names:
-    """Thread-safe. Errors are those of `socket.getaddrinfo`, and `TimeoutError` when there is no answer in time."""
+class Resolver:
+    """A thread-safe resolver cache. It raises the errors of `socket.getaddrinfo`, and `TimeoutError`."""
 
-    def __init__(self, look_up: Callable[[str], Places], clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, look_up: Callable[[str], ResolvedAddresses], clock: Clock = SYSTEM_CLOCK) -> None:
         self._look_up, self._clock = look_up, clock
         self.forget()
 
     def forget(self) -> None:
-        """Begin anew."""
+        """Reset the cache and its lock."""
         self._lock = threading.Lock()
-        self._known: dict[str, tuple[Places, float]] = {}  # the last good answer, and when it came
-        self._asked: dict[str, Future[Places]] = {}  # look-ups under way
-        self._failed_s: dict[tuple[str, str], float] = {}  # by name and address: when one could not connect there
+        self._known: dict[str, tuple[ResolvedAddresses, float]] = {}  # the last successful result and its time
+        self._asked: dict[str, Future[ResolvedAddresses]] = {}  # lookups in progress
+        self._failed_s: dict[tuple[str, str], float] = {}  # the last connect failure by host name and address
 
-    def places(self, host: str, wait_s: float) -> Places:
-        """Return where a host is, the place that failed last at the end."""
+    def resolve(self, host: str, wait_s: float) -> ResolvedAddresses:
+        """Return the addresses of a host, with the most recently failed one last."""
         known, asked = self._ask(host)
         if asked is None:
             return known
@@ -79,9 +79,9 @@ class Names:
                 return known
             raise
 
-    async def places_soon(self, host: str, wait_s: float) -> Places:
-        """Do the same without holding the loop up."""
-        import asyncio  # noqa: PLC0415 - whoever has a loop has loaded it; clients need none, and start a tenth sooner
+    async def places_soon(self, host: str, wait_s: float) -> ResolvedAddresses:
+        """Return the addresses of a host without blocking the event loop."""
+        import asyncio  # noqa: PLC0415 - blocking clients do not need it, and start 10% faster without it
 
         known, asked = self._ask(host)
         if asked is None:
@@ -94,20 +94,20 @@ class Names:
                 return known
             raise
 
-    def failed(self, host: str, place: Place) -> None:
-        """Hear that nobody could be reached there: other places of the same name come first from now on."""
+    def failed(self, host: str, resolved: ResolvedAddress) -> None:
+        """Record a connect failure, so that the host's other addresses are tried first."""
         with self._lock:
             if len(self._known.get(host, ((), 0.0))[0]) > 1:
-                self._failed_s[host, place.host] = self._clock.monotonic()
+                self._failed_s[host, resolved.host] = self._clock.monotonic()
 
-    def _in_order(self, host: str, places: Places) -> Places:
-        if len(places) < 2:
-            return places
+    def _in_order(self, host: str, addresses: ResolvedAddresses) -> ResolvedAddresses:
+        if len(addresses) < 2:
+            return addresses
         with self._lock:
-            return tuple(sorted(places, key=lambda place: self._failed_s.get((host, place.host), 0.0)))
+            return tuple(sorted(addresses, key=lambda resolved: self._failed_s.get((host, resolved.host), 0.0)))
 
-    def _ask(self, host: str) -> tuple[Places, Future[Places] | None]:
-        """Return what is known, and the look-up that may bring something better: None when that is not worth a wait."""
+    def _ask(self, host: str) -> tuple[ResolvedAddresses, Future[ResolvedAddresses] | None]:
+        """Return the cached addresses, and a lookup in progress if the caller should wait for it."""
         if not is_name(host):
             return self._look_up(host), None
         with self._lock:
@@ -116,43 +116,45 @@ class Names:
             is_new = asked is None and self._clock.monotonic() - at_s >= FRESH_S
             if is_new:
                 asked = self._asked[host] = Future()
-                asked.set_running_or_notify_cancel()  # whoever stops waiting for it ends it for nobody
+                asked.set_running_or_notify_cancel()  # one waiter's timeout must not cancel it for the others
         if is_new and asked is not None:
             thread = threading.Thread(target=self._answer, args=(host, asked), name=f"dfs name {host}", daemon=True)
             try:
                 thread.start()
-            except RuntimeError:  # the system has no thread for us
+            except RuntimeError:  # out of threads
                 self._answer(host, asked)
         elif known:
-            asked = None  # somebody waits for it already
+            asked = None  # an earlier caller is already waiting for the refresh
         return self._in_order(host, known), asked
 
-    def _answer(self, host: str, asked: Future[Places]) -> None:
-        """Look a name up, however long that takes."""
-        places: Places = ()
+    def _answer(self, host: str, asked: Future[ResolvedAddresses]) -> None:
+        """Run a lookup without a timeout, cache the result and complete the future."""
+        addresses: ResolvedAddresses = ()
         failure: Exception | None = None
         try:
-            places = self._look_up(host)
-        except Exception as error:  # noqa: BLE001 - the root of a thread: it is raised where the answer is waited for
+            addresses = self._look_up(host)
+        except Exception as error:  # noqa: BLE001 - the future re-raises it in the waiters
             failure = error
         with self._lock:
             if len(self._known) >= KNOWN_MAX:
                 self._known.clear()
                 self._failed_s.clear()
-            if places:
-                self._known[host] = places, self._clock.monotonic()
+            if addresses:
+                self._known[host] = addresses, self._clock.monotonic()
             self._asked.pop(host, None)
         if failure is None:
-            asked.set_result(places)
+            asked.set_result(addresses)
         else:
             asked.set_exception(failure)
 
 
-def look_up(host: str) -> Places:
-    """Ask the system where a host is."""
+def look_up(host: str) -> ResolvedAddresses:
+    """Resolve a host with getaddrinfo."""
     found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return tuple(Place(family, kind, protocol, (name[0], 0, *name[2:])) for family, kind, protocol, _, name in found)
+    return tuple(
+        ResolvedAddress(family, kind, protocol, (name[0], 0, *name[2:])) for family, kind, protocol, _, name in found
+    )
 
 
-NAMES: Final = Names(look_up)
-os.register_at_fork(after_in_child=NAMES.forget)  # the threads that look up, and may hold its lock, are the parent's
+NAMES: Final = Resolver(look_up)
+os.register_at_fork(after_in_child=NAMES.forget)  # a lookup thread of the parent may hold the lock

@@ -1,25 +1,26 @@
-"""The mutual handshake that opens every connection, without IO: bytes in, bytes out.
+"""The mutual authentication handshake that starts every connection, as a state machine without I/O.
 
-Both sides show that they know the key of the cluster without sending it (challenge and response, one round trip):
+Both sides prove knowledge of the cluster key by challenge and response, in one round trip:
 
-    initiator -> acceptor   hello            versions, role, 32 random bytes, whose key it proves
-    acceptor -> initiator   hello, 3 proofs  HMAC-SHA256 over the acceptor's label, the cluster, both hellos, a place
-    initiator -> acceptor   proof            the same over the initiator's label and the place that it dialled
+    initiator -> acceptor   hello            versions, role, a 32-byte nonce, key ID
+    acceptor -> initiator   hello, 3 proofs  HMAC-SHA256 of the acceptor's label, cluster name, both hellos, endpoint
+    initiator -> acceptor   proof            the same with the initiator's label and the dialled endpoint
 
-Roles stand in the label and in the hellos, so a proof that is sent back (reflection) or recorded (replay) proves
-nothing. Versions stand in the hellos, so they cannot be talked down. The place is where the connection ends, so a
-handshake cannot be passed on: whoever sits on the port of a stopped daemon gets proofs for the port of the one that he
-dials, and the initiator did not dial that. docs/internals/wire-protocol.md tells why two names of a place are enough.
+The labels and hellos contain the roles and nonces, which defeats reflection and replay. The hellos contain the
+versions, which prevents a downgrade. Each proof is bound to the accepting endpoint, which prevents relaying: a process
+that takes over the port of a stopped daemon can obtain proofs only for the endpoint that it connects to itself, which
+is not the one that the initiator dialled. docs/internals/wire-protocol.md explains why two names for the endpoint
+suffice.
 
-Programs of level 1 say an older hello: the first 40 bytes of this one under another magic, and proofs of no place. An
-acceptor answers each in its own kind. Whoever does not know a hello closes the connection without a word, so he is
-dialled a second time, with the other one. `Hellos` remembers that for a while: an upgrade costs a connection now and
-then, not one for each call.
+Nodes at feature level 1 use the old hello: the first 40 bytes with a different magic number, and proofs that are not
+bound to an endpoint. An acceptor replies in the format it received. A node that does not recognize a hello closes the
+connection silently, so the initiator reconnects with the other format. `Hellos` caches the result, so that a rolling
+upgrade does not cost an extra connection per call.
 
-As long as the upgrade is not finished, any node may be rolled back: an address that understood the new hello may
-understand only the old one an hour later, and is served. Masters know when it is finished, and whether they are to go
-on with old clients (`is_upgraded`). Their hellos say so, under their proofs, and all who dial them stop likewise for
-good: a client, and a chunk server at its own ports, too.
+Until the upgrade is finished, any node may be rolled back, so an address that accepted the new hello may later accept
+only the old one. Masters know when the upgrade is finished and old clients are to be rejected (`is_upgraded`), and
+announce it in their authenticated hellos. Every process that connects to them then permanently stops sending and
+accepting the old hello.
 """
 
 from __future__ import annotations
@@ -38,9 +39,9 @@ HELLO_MAGIC: Final = b"DFSk"
 OLD_HELLO_MAGIC: Final = b"DFSh"
 NONCE_SIZE: Final = 32
 PROOF_SIZE: Final = 32
-VERSION_MIN: Final = 1  # the oldest frame version that is still spoken here
+VERSION_MIN: Final = 1  # the oldest supported frame version
 VERSION_MAX: Final = VERSION
-HANDSHAKE_TIMEOUT_S: Final = 10.0  # a peer that has not proved itself by then is dropped
+HANDSHAKE_TIMEOUT_S: Final = 10.0  # a peer that has not authenticated by then is disconnected
 
 # magic, version_min, version_max, role, secret number, nonce, key id, generation
 _HELLO = struct.Struct(f"<4sBBBB{NONCE_SIZE}s16sI")
@@ -49,13 +50,13 @@ OLD_HELLO_SIZE: Final = 40
 assert HELLO_SIZE == 60
 _SIZES: Final = {HELLO_MAGIC: HELLO_SIZE, OLD_HELLO_MAGIC: OLD_HELLO_SIZE}
 
-ANSWER_SIZE: Final = HELLO_SIZE + 3 * PROOF_SIZE  # of an acceptor: for nowhere, and for two names of its place
-_NOWHERE: Final = b""  # the place of a proof that tells only that the secret is known
-_NODE: Final = bytes(16)  # the key id of whoever proves the secret of the cluster itself
+ANSWER_SIZE: Final = HELLO_SIZE + 3 * PROOF_SIZE  # the acceptor's hello, one unbound proof and two bound proofs
+_UNBOUND: Final = b""  # the endpoint of an unbound proof, which shows only knowledge of the secret
+_NODE: Final = bytes(16)  # the key ID that selects the cluster secret itself
 
 
 class Role(enum.IntEnum):
-    """Which side of the connection one is."""
+    """The side of a connection: the initiator connects and the acceptor listens."""
 
     INITIATOR = 1
     ACCEPTOR = 2
@@ -70,16 +71,16 @@ _LABELS: Final = {
 
 
 class _Hello(NamedTuple):
-    """What either hello says; the old one ends after the nonce."""
+    """The fields of a hello. The old format ends after the nonce."""
 
     magic: bytes
     version_min: int
     version_max: int
     role: int
-    secret_number: int  # of the cluster's secrets; there is only number 0 yet
+    secret_number: int  # reserved for secret rotation; always 0
     nonce: bytes
-    key_id: bytes = _NODE  # of an access key; there are none yet
-    generation: int = 0  # initiator: of its access key. Acceptor: 1 when it takes the old hello no more
+    key_id: bytes = _NODE  # reserved for access keys
+    generation: int = 0  # initiator: reserved for access keys; acceptor: 1 if it rejects the old hello
 
     def pack(self) -> bytes:
         return _HELLO.pack(*self)[: _SIZES[self.magic]]
@@ -90,13 +91,15 @@ class _Hello(NamedTuple):
 
 
 class Handshake:
-    """One side of one handshake: send `start()`, then give `needed` bytes to `receive` and send what it returns, until
-    `is_done`. Any error is final. The peer is `ACCEPTOR` for an initiator and the other way round.
+    """One side of a handshake.
 
-    `nonce` is NONCE_SIZE random bytes, never used twice. `places` are two names of the acceptor's end of the connection
-    as this side knows it; one of them must be the peer's, too. Encryption passes the SHA-256 of the acceptor's
-    certificate here, in the place of both. `versions` are the oldest and newest frame version spoken.
-    `is_old`: an initiator says the old hello. `accepts_old`: an acceptor takes it.
+    Send the result of `start()`. Then, until `is_done`, pass `needed` bytes to `receive` and send its result. Every
+    error is final.
+
+    `nonce` is NONCE_SIZE random bytes that are never reused. `endpoints` are two names for the acceptor's end of the
+    connection; at least one must match a name that the peer uses. An encrypted transport would pass the SHA-256 of the
+    acceptor's certificate for both. `versions` are the oldest and newest supported frame versions. `is_old` makes an
+    initiator send the old hello, and `accepts_old` lets an acceptor accept it.
     """
 
     def __init__(
@@ -106,156 +109,164 @@ class Handshake:
         cluster: str,
         nonce: bytes,
         *,
-        places: tuple[str, str],
+        endpoints: tuple[str, str],
         versions: tuple[int, int] = (VERSION_MIN, VERSION_MAX),
         is_old: bool = False,
         accepts_old: bool = True,
     ) -> None:
         if len(nonce) != NONCE_SIZE:
-            raise ValueError(f"a nonce has {NONCE_SIZE} bytes, not {len(nonce)}")
+            raise ValueError(f"a nonce must be {NONCE_SIZE} bytes, got {len(nonce)}")
         self._role = role
         self._peer_role = Role.ACCEPTOR if role is Role.INITIATOR else Role.INITIATOR
         self._key = key
         self._cluster = cluster.encode()
-        self._places = [] if is_old else [b"at " + place.encode() for place in places]  # the old hello knows none
+        self._endpoints = (
+            [] if is_old else [b"at " + endpoint.encode() for endpoint in endpoints]
+        )  # the old hello is unbound
         self._accepts_old = accepts_old
         generation = int(role is Role.ACCEPTOR and not accepts_old)
         self._own = _Hello(HELLO_MAGIC, *versions, role, 0, nonce, _NODE, generation)
         if is_old:
             self._own = _Hello(OLD_HELLO_MAGIC, *versions, role, 0, nonce)
-        self._early = b""  # what came of the peer's hello
-        self._own_words = self._peer_words = b""  # what proofs are made over, but for the place: from the hellos on
-        self._refusal: DfsError | None = None  # told to both sides once the peer has proved itself
+        self._pending = b""  # the part of the peer's hello received so far
+        # The input of each side's proofs without the endpoint; set after the hellos.
+        self._own_transcript = self._peer_transcript = b""
+        self._refusal: DfsError | None = None  # deferred until the peer has authenticated
         self.needed: int = HELLO_SIZE if role is Role.INITIATOR and not is_old else OLD_HELLO_SIZE
         self.is_done = False
-        self.version = 0  # the frame version both speak, once done
-        self.is_past_old = False  # once done: whether the acceptor says that it takes the old hello no more
-        self.may_know_other_hello = False  # whether an initiator failed as it does at who knows the other hello only
+        self.version = 0  # the negotiated frame version, once done
+        self.rejects_old_hello = False  # once done: whether the acceptor announced that it rejects the old hello
+        self.may_know_other_hello = False  # whether the initiator's failure suggests retrying with the other hello
 
     def start(self) -> bytes:
-        """Return what this side says before it has heard anything."""
+        """Return the bytes to send first: the initiator's hello, or nothing for an acceptor."""
         return self._own.pack() if self._role is Role.INITIATOR else b""
 
     def receive(self, data: bytes) -> bytes:
-        """Take exactly `needed` bytes, return the bytes to send; raise `AuthenticationFailed`, `ConnectionFailed`,
-        `VersionMismatch` or `ProtocolError`, after which the connection is to be closed without another word."""
+        """Process exactly `needed` bytes and return the bytes to send.
+
+        Raise `AuthenticationFailed`, `ConnectionFailed`, `VersionMismatch` or `ProtocolError`. The caller must then
+        close the connection without sending anything.
+        """
         if len(data) != self.needed or self.is_done:
-            raise ValueError(f"the handshake takes {self.needed} bytes, not {len(data)}")
-        self.needed = 0  # nothing is taken after an error
-        if not self._own_words:
-            return self._take_hello(data)
+            raise ValueError(f"the handshake expects {self.needed} bytes, got {len(data)}")
+        self.needed = 0  # accept no more input after an error
+        if not self._own_transcript:
+            return self._receive_hello(data)
         if self._role is Role.INITIATOR:
-            return self._take_proofs([data[at : at + PROOF_SIZE] for at in range(0, len(data), PROOF_SIZE)])
-        if not any(self._is_proof(data, place) for place in self._places or [_NOWHERE]):
-            raise self._unproved()
+            return self._receive_proofs([data[at : at + PROOF_SIZE] for at in range(0, len(data), PROOF_SIZE)])
+        if not any(self._is_proof(data, endpoint) for endpoint in self._endpoints or [_UNBOUND]):
+            raise self._wrong_secret()
         self._finish()
         return b""
 
     def end_of_stream(self, address: str) -> DfsError:
-        """Return what it means that the peer closed the connection now."""
+        """Return the error to report when the peer closes the connection at the current step."""
         if self._refusal:
             return self._refusal
-        if self._own_words and self._role is Role.ACCEPTOR:
+        if self._own_transcript and self._role is Role.ACCEPTOR:
             return AuthenticationFailed(
-                f"{address} broke the handshake off after our proof: it gave up waiting, its cluster secret or cluster "
-                "name is another one, or it dialled another address than that of this node"
+                f"{address} aborted the handshake after this node's proof: it timed out, has a different cluster "
+                "secret or cluster name, or dialled an address that is not this node's"
             )
-        self.may_know_other_hello = self._role is Role.INITIATOR and not self._own_words
+        self.may_know_other_hello = self._role is Role.INITIATOR and not self._own_transcript
         return ConnectionFailed(
             f"{address} closed the connection during the handshake; if it is a dfs daemon, it is stopping, has reached "
-            "its limit of connections, or runs a program of before the last upgrade: upgrade it, too",
+            "its connection limit, or runs an older release and must be upgraded",
             address=address,
         )
 
     # --- the hellos ---------------------------------------------------------------------------------------
 
-    def _take_hello(self, data: bytes) -> bytes:
-        """Take the peer's hello, an initiator's in one or two pieces; return an acceptor's answer."""
-        self._early += data
-        size = _SIZES.get(self._early[:4], 0)
-        if len(self._early) < size:
-            self.needed = size - len(self._early)
+    def _receive_hello(self, data: bytes) -> bytes:
+        """Process the peer's hello, which an acceptor reads in up to two parts, and return the acceptor's reply."""
+        self._pending += data
+        size = _SIZES.get(self._pending[:4], 0)
+        if len(self._pending) < size:
+            self.needed = size - len(self._pending)
             return b""
-        peer = _Hello.unpack(self._early)
+        peer = _Hello.unpack(self._pending)
         is_acceptor = self._role is Role.ACCEPTOR
         if is_acceptor and peer.magic == OLD_HELLO_MAGIC:
-            self._speak_old(peer)
+            self._use_old_hello(peer)
         self._check(peer)
-        first, second = (self._early, self._own.pack()) if is_acceptor else (self._own.pack(), self._early)
+        first, second = (self._pending, self._own.pack()) if is_acceptor else (self._own.pack(), self._pending)
         transcript = struct.pack("<H", len(self._cluster)) + self._cluster + first + second
-        self._own_words = _LABELS[peer.magic, self._role] + transcript
-        self._peer_words = _LABELS[peer.magic, self._peer_role] + transcript
+        self._own_transcript = _LABELS[peer.magic, self._role] + transcript
+        self._peer_transcript = _LABELS[peer.magic, self._peer_role] + transcript
         if is_acceptor:
             self.needed = PROOF_SIZE
-            return b"".join([second, *[self._proof(self._own_words, place) for place in (_NOWHERE, *self._places)]])
-        self.is_past_old = bool(peer.generation)
-        self.needed = PROOF_SIZE * (1 + len(self._places))
+            return b"".join(
+                [second, *[self._proof(self._own_transcript, endpoint) for endpoint in (_UNBOUND, *self._endpoints)]]
+            )
+        self.rejects_old_hello = bool(peer.generation)
+        self.needed = PROOF_SIZE * (1 + len(self._endpoints))
         return b""
 
-    def _speak_old(self, peer: _Hello) -> None:
-        """Answer an older program in its own kind; with versions that it does not speak when it is to be upgraded."""
+    def _use_old_hello(self, peer: _Hello) -> None:
+        """Switch to the old format. If it is disabled, offer versions that make the peer report a needed upgrade."""
         own = self._own
         versions = (own.version_min, own.version_max) if self._accepts_old else (min(peer.version_max + 1, 255),) * 2
         self._own = _Hello(OLD_HELLO_MAGIC, *versions, self._role, 0, own.nonce)
-        self._places = []
+        self._endpoints = []
         if not self._accepts_old:
             self._refusal = VersionMismatch(
-                "the peer says the hello of an older program, and the upgrade of this cluster is finished; upgrade it"
+                "the peer uses the handshake of an older release, but the cluster upgrade is finished; upgrade it"
             )
 
     def _check(self, peer: _Hello) -> None:
-        """Raise for a hello that is none for us; note what is to be refused once the peer has proved itself."""
+        """Validate the peer's hello. Record errors that must be deferred until the peer has authenticated."""
         own = self._own
         if peer.magic != own.magic or (peer.magic == OLD_HELLO_MAGIC and peer.secret_number):
             raise ProtocolError(
-                f"the peer does not speak dfs (it began with {peer.magic!r}); is this another service's port?"
+                f"the peer does not use the dfs protocol (it sent {peer.magic!r}); is this another service's port?"
             )
         if peer.role != self._peer_role or hmac.compare_digest(peer.nonce, own.nonce):
-            raise AuthenticationFailed("the peer sent our own words back instead of proving that it knows the secret")
+            raise AuthenticationFailed("the peer reflected the handshake instead of proving that it knows the secret")
         self.version = min(own.version_max, peer.version_max)
         is_initiator = peer.role == Role.INITIATOR
         if peer.secret_number or peer.key_id != _NODE or (is_initiator and peer.generation):
             unknown = f"secret number {peer.secret_number}" if peer.secret_number else "an access key"
             refusal = AuthenticationFailed(
-                f"the peer proves itself with {unknown}, and this side knows only secret number 0 of the cluster; "
+                f"the peer authenticates with {unknown}, but this side knows only secret number 0 of the cluster; "
                 "upgrade this side, and copy the newest secret file to it"
             )
             if not is_initiator:
-                raise refusal  # its proofs say nothing to us
+                raise refusal  # its proofs cannot be verified
             self._refusal = refusal
         elif self.version < max(own.version_min, peer.version_min) and not self._refusal:
             self._refusal = VersionMismatch(
-                f"the peer speaks wire versions {peer.version_min} to {peer.version_max}, this node "
+                f"the peer supports protocol versions {peer.version_min} to {peer.version_max}, this node "
                 f"{own.version_min} to {own.version_max}; upgrade the older one"
             )
 
     # --- the proofs ---------------------------------------------------------------------------------------
 
-    def _take_proofs(self, proofs: list[bytes]) -> bytes:
-        """Take the acceptor's proofs; return ours, for the place that was dialled."""
-        for place in self._places or [_NOWHERE]:
-            wanted = self._proof(self._peer_words, place)
+    def _receive_proofs(self, proofs: list[bytes]) -> bytes:
+        """Verify the acceptor's proofs and return the initiator's proof for the matching endpoint."""
+        for endpoint in self._endpoints or [_UNBOUND]:
+            wanted = self._proof(self._peer_transcript, endpoint)
             if any(hmac.compare_digest(proof, wanted) for proof in proofs):
                 break
         else:
-            if not self._is_proof(proofs[0], _NOWHERE):
-                raise self._unproved()
+            if not self._is_proof(proofs[0], _UNBOUND):
+                raise self._wrong_secret()
             raise ConnectionFailed(
-                "a daemon of this cluster answered, and it is not the one at the address that was dialled: something "
-                "between them passes connections on. If that is a tunnel or a port forwarding of yours, let it end at "
-                "the same host name and port that cluster.ini gives to the daemon"
+                "a daemon of this cluster answered, but not the one at the dialled address: the connection is being "
+                "relayed. If you use a tunnel or port forwarding, make it available under the host name and port that "
+                "cluster.ini gives for the daemon"
             )
         self._finish()
-        return self._proof(self._own_words, place)
+        return self._proof(self._own_transcript, endpoint)
 
-    def _proof(self, words: bytes, place: bytes) -> bytes:
-        return hmac.digest(self._key, words + place, hashlib.sha256)
+    def _proof(self, transcript: bytes, endpoint: bytes) -> bytes:
+        return hmac.digest(self._key, transcript + endpoint, hashlib.sha256)
 
-    def _is_proof(self, proof: bytes, place: bytes) -> bool:
-        return hmac.compare_digest(proof, self._proof(self._peer_words, place))
+    def _is_proof(self, proof: bytes, endpoint: bytes) -> bool:
+        return hmac.compare_digest(proof, self._proof(self._peer_transcript, endpoint))
 
     @staticmethod
-    def _unproved() -> AuthenticationFailed:
+    def _wrong_secret() -> AuthenticationFailed:
         return AuthenticationFailed(
             "the peer does not know the secret of this cluster; compare the secret file and the cluster name "
             "([cluster] name in cluster.ini) on both sides"
@@ -268,33 +279,35 @@ class Handshake:
         self.is_done = True
 
 
-OLD_HELLO_S: Final = 60.0  # for so long the old hello is the first word to who did not understand the new one
+OLD_HELLO_S: Final = 60.0  # how long to try the old hello first at an address that required it
 
 
 class Hellos:
-    """Which hello to begin with, and whether the old one is taken. One for each key, shared by all that dial and listen
-    with it. Thread-safe: each step is a single change."""
+    """Tracks which hello format to send to each address, and whether the old format is still accepted.
+
+    All connections that use one key share an instance. It is thread-safe, because each update is a single operation.
+    """
 
     def __init__(self) -> None:
-        self.is_upgraded: Callable[[], bool] = lambda: False  # masters look into their state here
-        self._is_past_old = False
-        self._old_until_s: dict[str, float] = {}  # by address; as many as there are daemons
+        self.is_upgraded: Callable[[], bool] = lambda: False  # masters replace this with a check of their state
+        self._rejects_old_hello = False
+        self._old_until_s: dict[str, float] = {}  # by address; at most one entry per daemon
 
     @property
     def accepts_old_hello(self) -> bool:
-        return not (self._is_past_old or self.is_upgraded())
+        return not (self._rejects_old_hello or self.is_upgraded())
 
     def to_try(self, address: str, now_s: float) -> list[bool]:
-        """Return for each attempt to dial an address, in their order, whether to say the old hello."""
+        """Return, for each connection attempt to an address in order, whether to send the old hello."""
         if not self.accepts_old_hello:
             return [False]
         is_old_first = self._old_until_s.get(address, now_s) > now_s
         return [is_old_first, not is_old_first]
 
-    def understood(self, address: str, now_s: float, *, is_old: bool, is_past_old: bool) -> None:
-        """Note which hello an address has understood, and whether it said that it takes the old one no more."""
-        if is_past_old:
-            self._is_past_old = True
+    def record_success(self, address: str, now_s: float, *, is_old: bool, rejects_old_hello: bool) -> None:
+        """Record which hello an address accepted, and whether it announced that it rejects the old one."""
+        if rejects_old_hello:
+            self._rejects_old_hello = True
         if not is_old:
             self._old_until_s.pop(address, None)
         elif self._old_until_s.get(address, now_s) <= now_s:

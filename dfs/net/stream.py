@@ -1,8 +1,7 @@
-"""A connected socket as a stream of bytes with deadlines: the wall between the blocking driver and the system.
+"""A connected socket as a byte stream with deadlines, used by the blocking transport.
 
-Waiting is done by the kernel, inside the very calls that send and receive: SO_RCVTIMEO and SO_SNDTIMEO stand at
-`KERNEL_WAIT_MAX_S`, or at a part of what is left of the deadline when that is less. An ordinary call costs one send and
-one receive and nothing else.
+Waiting happens inside the send and receive system calls. SO_RCVTIMEO and SO_SNDTIMEO are set to `KERNEL_WAIT_MAX_S`, or
+to a fraction of the remaining time if that is shorter. A typical call therefore costs only one send and one receive.
 """
 
 from __future__ import annotations
@@ -25,72 +24,72 @@ from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
 from dfs.net.resolver import NAMES
-from dfs.net.sockets import connect_error, is_self_connected, lost_error, place_text, places_of, share_s, tune
+from dfs.net.sockets import connect_error, endpoint_text, is_self_connected, lost_error, resolve_address, share_s, tune
 
-KERNEL_WAIT_MAX_S: Final = 1.0  # longest single wait in the kernel; then the deadline is looked at again
-KERNEL_WAIT_MIN_S: Final = 0.001  # to the kernel 0 means for ever
-KERNEL_WAIT_SHARE: Final = 8  # a timeout that stands is left alone down to this part of the wait: it is waited again
+KERNEL_WAIT_MAX_S: Final = 1.0  # the longest single wait in the kernel before the deadline is checked again
+KERNEL_WAIT_MIN_S: Final = 0.001  # a socket timeout of 0 would mean no timeout
+KERNEL_WAIT_SHARE: Final = 8  # keep the current timeout while the wanted wait is at most this many times longer
 READ_AHEAD_SIZE: Final = 16 * 1024  # bytes: a prefix and its header arrive in one receive
 SEND_FILE_PIECE_MAX: Final = 1 << 30  # bytes in one sendfile, below the 2 GiB where systems disagree
-SMALL_SIZE: Final = 64 * 1024  # bytes up to which fresh memory is cheaper than a pool's
-MSG_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)  # more follows at once: do not send a small packet yet
+SMALL_SIZE: Final = 64 * 1024  # up to this size, allocating a buffer is cheaper than using the pool
+MSG_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)  # more data follows immediately, so do not send a small packet
 _MSG_WAITALL: Final[int] = getattr(socket, "MSG_WAITALL", 0)
 _MSG_DONTWAIT: Final[int] = socket.MSG_DONTWAIT
 _DESCRIPTOR = struct.Struct("@i")
-_NO_WAITS: Final = (math.inf, 0.0)  # none: no timeout was set yet
+_NO_WAITS: Final = (math.inf, 0.0)  # an empty range: no timeout has been set yet
 _TIMEVAL = struct.Struct("@ll")  # of setsockopt: seconds, microseconds
 _FILE_ERRORS = frozenset({errno.EIO, errno.EINVAL, errno.ESTALE, errno.EOVERFLOW})
-_NO_SEND_FILE = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})  # sendfile(2): then read and write
+_NO_SEND_FILE = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})  # fall back to read and send
 _READ_PIECE_SIZE: Final = 256 * 1024  # bytes read and sent at a time where there is no sendfile
-Got = TypeVar("Got", int, bytes)  # of the kernel: a number of bytes, or they
+Got = TypeVar("Got", int, bytes)  # the result of a receive call: a byte count or the bytes
 
 
 class SocketStream:
-    """One connection. Use from one thread at a time; `interrupt` and `close` may come from any.
+    """One connection. Use it from one thread at a time; any thread may call `interrupt` and `close`.
 
-    Methods that wait raise `DeadlineExceeded` or `ConnectionFailed` (details: `address`); after either, how much was
-    sent or received is unknown, `is_broken` is set and the connection is only to be closed.
+    Blocking methods raise `DeadlineExceeded` or `ConnectionFailed` (details: `address`). After either, the number of
+    bytes transferred is unknown, `is_broken` is set, and the connection must be closed.
     """
 
     def __init__(self, sock: socket.socket, address: str) -> None:
-        sock.settimeout(None)  # the kernel's own timeouts rule
+        sock.settimeout(None)  # use SO_RCVTIMEO and SO_SNDTIMEO instead
         self.address = address
         self.is_broken = False
         self.is_closed = False
-        self._has_ended = False  # met by `wait_readable`: nothing more is to be asked of the kernel
-        self._end_error: OSError | ValueError | None = None  # what it ended with
+        self._has_ended = False  # a read-ahead reached EOF or an error; do not call the kernel again
+        self._end_error: OSError | ValueError | None = None  # that error, if any
         self._socket = sock
-        # Socket option -> the waits for which the kernel's present timeout is left alone, the shortest is that timeout.
+        # For each socket option, the range of waits that its current timeout serves. The lower bound is the timeout.
         self._waits_s = {socket.SO_RCVTIMEO: _NO_WAITS, socket.SO_SNDTIMEO: _NO_WAITS}
         self._buffer = memoryview(bytearray(READ_AHEAD_SIZE))
         self._start = 0  # unread bytes are _buffer[_start:_end]
         self._end = 0
-        self._close_lock = threading.RLock()  # the garbage collector may end a transfer in the midst of `close`
+        self._close_lock = threading.RLock()  # reentrant: a finalizer may end a transfer during `close`
 
     @classmethod
     def connect(cls, address: str, deadline: Deadline, *, is_bulk: bool) -> SocketStream:
         """Return a connected stream; raise `ConnectionFailed` or `DeadlineExceeded`.
 
-        Each address of a name gets a part of the time: one that is silent does not keep the others from being tried.
+        Each resolved address gets a share of the time, so that an unresponsive one does not block the others.
         """
         host, port = split_address(address)
         failure: DfsError | None = None
-        places = places_of(address, deadline)
-        for left, place in zip(range(len(places), 0, -1), places, strict=True):
+        candidates = resolve_address(address, deadline)
+        for left, resolved in zip(range(len(candidates), 0, -1), candidates, strict=True):
             try:
-                sock = socket.socket(place.family, place.kind, place.protocol)
-            except OSError as error:  # no descriptors, or a kernel without this kind of address
+                sock = socket.socket(resolved.family, resolved.kind, resolved.protocol)
+            except OSError as error:  # out of file descriptors, or an unsupported address family
                 failure = connect_error(address, error)
                 continue
             try:
                 tune(sock, is_bulk=is_bulk)
                 sock.settimeout(share_s(deadline.check(f"connecting to {address}"), left))
-                sock.connect(place.at(port))
+                sock.connect(resolved.at(port))
                 if is_self_connected(sock):
                     raise ConnectionRefusedError
             except OSError as error:
                 sock.close()
-                NAMES.failed(host, place)
+                NAMES.failed(host, resolved)
                 failure = connect_error(address, error)
             except DfsError:
                 sock.close()
@@ -99,11 +98,13 @@ class SocketStream:
                 return cls(sock, address)
         raise failure or ConnectionFailed(f"cannot connect to {address}: it has no network address", address=address)
 
-    def place(self, *, is_ours: bool) -> str:
-        """Return the name of this end of the connection, or of the peer's, as the system tells it to both; raise
-        `ConnectionFailed`, with the stream closed, when the peer has gone already."""
+    def endpoint(self, *, is_ours: bool) -> str:
+        """Return the name of the local or the remote end of the connection, in a form that both sides agree on.
+
+        If the peer has already disconnected, close the stream and raise `ConnectionFailed`.
+        """
         try:
-            return place_text(self._socket.getsockname() if is_ours else self._socket.getpeername())
+            return endpoint_text(self._socket.getsockname() if is_ours else self._socket.getpeername())
         except OSError as error:
             self.close()
             raise self._lost(error) from None
@@ -119,7 +120,7 @@ class SocketStream:
             try:
                 sent = self._socket.send(view, flags)
             except BlockingIOError:
-                continue  # the kernel's wait ended: look at the deadline
+                continue  # the socket timeout expired; check the deadline
             except (OSError, ValueError) as error:
                 raise self._lost(error) from None
             left -= sent
@@ -127,7 +128,7 @@ class SocketStream:
                 view = memoryview(view)[sent:]
 
     def send_pair(self, head: bytes, body: memoryview, deadline: Deadline) -> None:
-        """Send `head` and then `body` (of bytes), in one system call when the kernel takes that much."""
+        """Send `head` followed by `body`, in a single system call if the socket buffer has room."""
         sent = self._send_once((head, body), (), deadline)
         if sent < len(head):
             self.send(head[sent:], deadline, MSG_MORE)
@@ -136,26 +137,25 @@ class SocketStream:
             self.send(body[sent - len(head) :], deadline)
 
     def send_descriptor(self, data: bytes, fd: int, deadline: Deadline) -> None:
-        """Send `data`, and with its first byte a copy of the descriptor: over a Unix socket only."""
+        """Send `data` over a Unix socket, with the file descriptor `fd` attached to its first byte."""
         sent = self._send_once((data,), ((socket.SOL_SOCKET, socket.SCM_RIGHTS, _DESCRIPTOR.pack(fd)),), deadline)
         self.send(data[sent:], deadline)
 
     def _send_once(self, pieces: Sequence[Buffer], extras: Sequence[tuple[int, int, bytes]], deadline: Deadline) -> int:
-        """Have the kernel take the first bytes of `pieces`, with `extras`; return how many it took, at least one."""
+        """Send a prefix of `pieces` with the ancillary data `extras`, and return its length, which is at least 1."""
         while True:
             self._arm(socket.SO_SNDTIMEO, deadline, "sending to")
             try:
                 if sent := self._socket.sendmsg(pieces, extras):
                     return sent
             except BlockingIOError:
-                pass  # the kernel's wait ended: look at the deadline
+                pass  # the socket timeout expired; check the deadline
             except (OSError, ValueError) as error:
                 raise self._lost(error) from None
 
     def send_file(self, fd: int, offset: int, size: int, deadline: Deadline) -> None:
-        """Send bytes of a file without copying them into this process; raise `DiskFailed` when it cannot be read or
-        is shorter."""
-        # A blocking sendfile gives each of its inner waits the whole kernel timeout; a non-blocking one obeys ours.
+        """Send a range of a file with sendfile; raise `DiskFailed` if the file is unreadable or too short."""
+        # A blocking sendfile restarts the socket timeout for each internal wait, and could miss the deadline.
         self._set_blocking(False)
         try:
             end = offset + size
@@ -168,7 +168,7 @@ class SocketStream:
                     continue
                 except (OSError, ValueError) as error:
                     if isinstance(error, OSError) and error.errno in _NO_SEND_FILE:
-                        break  # a file system, or a kernel, that cannot do this
+                        break  # the file system or kernel does not support sendfile
                     raise self._file_error(error) from None
                 if not sent:
                     raise self._ended_early(end - offset)
@@ -188,12 +188,12 @@ class SocketStream:
 
     def _ended_early(self, missing: int) -> DiskFailed:
         self.is_broken = True
-        return DiskFailed(f"a file of this node ended {missing} bytes too early while it was sent")
+        return DiskFailed(f"cannot send a local file: it is {missing} bytes shorter than expected")
 
     # --- receiving ------------------------------------------------------------------------------------
 
     def take(self, size: int, deadline: Deadline) -> memoryview:
-        """Return the next `size` bytes, valid until the next receive; read ahead what has come with them."""
+        """Return the next `size` bytes, valid until the next receive. Further available bytes are read ahead."""
         unread = self._end - self._start
         if unread < size:
             if size > READ_AHEAD_SIZE:
@@ -210,17 +210,17 @@ class SocketStream:
         return self._buffer[start : self._start]
 
     def peek(self, deadline: Deadline) -> memoryview:
-        """Return what was read ahead; wait for it if that is nothing."""
+        """Return the read-ahead bytes without consuming them, waiting for data if there are none."""
         if self._start == self._end:
             self._start = self._end = 0
             self._end = self._receive(partial(self._receive_some, self._buffer), deadline)
         return self._buffer[self._start : self._end]
 
     def exchange(self, request: bytes, wait_s: float) -> memoryview:
-        """Send a small request on a silent stream, and return what one receive brings of the answer: it is read ahead.
-        That is nothing when it does not come within `wait_s`, or a part of that, or when the end of the stream comes.
+        """Send a small request on an idle stream and return the result of one receive, without consuming it.
 
-        The short way of `send` and `wait_readable`.
+        This is the fast path for `send` followed by `wait_readable`. The result is empty at EOF, or if nothing arrives
+        before the socket timeout, which is at most `wait_s`.
         """
         shortest_s, longest_s = self._waits_s[socket.SO_RCVTIMEO]
         if not shortest_s <= wait_s <= longest_s:
@@ -244,11 +244,11 @@ class SocketStream:
         return self._buffer[: self._end]
 
     def drop(self, size: int) -> None:
-        """Forget the next bytes of what was read ahead."""
+        """Consume `size` bytes of the read-ahead buffer."""
         self._start += size
 
     def fill(self, buffer: memoryview, deadline: Deadline) -> None:
-        """Receive exactly `len(buffer)` bytes into `buffer` (of bytes), without copying what was not read ahead."""
+        """Fill `buffer` completely. Bytes that were not read ahead are received directly into it."""
         size = len(buffer)
         got = min(size, self._end - self._start)
         if got:
@@ -259,7 +259,7 @@ class SocketStream:
             got += self._receive(partial(self._receive_some, rest, _MSG_WAITALL), deadline, is_flowing=True)
 
     def receive(self, size: int, deadline: Deadline) -> bytes:
-        """Return the next `size` bytes. Most often they come in one piece, into memory that nobody cleared before."""
+        """Return the next `size` bytes. A single receive usually suffices, and avoids zeroing a buffer first."""
         pieces = [bytes(self._buffer[self._start : min(self._end, self._start + size)])]
         left = size - len(pieces[0])
         self._start += len(pieces[0])
@@ -269,8 +269,10 @@ class SocketStream:
         return pieces[-1] if len(pieces[-1]) == size else b"".join(pieces)
 
     def _receive(self, ask: Callable[[], Got], deadline: Deadline, *, is_flowing: bool = False) -> Got:
-        """Ask the kernel until something comes. `is_flowing`: the rest of a payload is soon there, however short the
-        present timeout is."""
+        """Call `ask` until it returns data.
+
+        `is_flowing` means that a payload is in transit, so a short socket timeout is not worth a system call to raise.
+        """
         if self._has_ended:
             raise self._lost(self._end_error)
         while True:
@@ -281,7 +283,7 @@ class SocketStream:
             try:
                 got = ask()
             except BlockingIOError:
-                continue  # the kernel's wait ended: look at the deadline
+                continue  # the socket timeout expired; check the deadline
             except (OSError, ValueError) as error:
                 raise self._lost(error) from None
             if not got:
@@ -289,19 +291,19 @@ class SocketStream:
             return got
 
     def _receive_some(self, buffer: memoryview, flags: int = 0) -> int:
-        """Ask the kernel once; what may come besides bytes is a subclass's business."""
+        """Make one receive call. A subclass overrides this to receive ancillary data."""
         return self._socket.recv_into(buffer, 0, flags)
 
     def take_descriptor(self) -> int | None:
-        """Return the descriptor that came, which is the caller's then; None: none came."""
+        """Return the received file descriptor, which the caller then owns, or None if there is none."""
         return None
 
     def fileno(self) -> int:
-        """Return the socket's number, to wait for several at once; -1 when it is closed."""
+        """Return the socket's file descriptor for polling, or -1 if it is closed."""
         return self._socket.fileno()
 
     def wait_readable(self, deadline: Deadline) -> bool:
-        """Say whether bytes, or the end of the stream, came before the deadline: they are read ahead."""
+        """Return whether data or EOF arrived before the deadline. The data is read ahead."""
         if self._start < self._end or self._has_ended or self.is_closed:
             return True
         self._start = self._end = 0
@@ -324,35 +326,35 @@ class SocketStream:
                 self._has_ended = not self._end
                 return True
 
-    # --- ending ---------------------------------------------------------------------------------------
+    # --- closing --------------------------------------------------------------------------------------
 
     def interrupt(self, *, reads_only: bool = False) -> None:
-        """Wake the thread that uses this stream (from another one): it meets the end of the stream.
+        """Shut the socket down, so that another thread that is blocked on it sees EOF.
 
-        A thread that already has all it wanted notices nothing, so that nobody else is to use the stream is noted.
+        A thread that already has its data does not notice, so the stream is also marked as broken to prevent reuse.
         """
         if not reads_only:
             self.is_broken = True
-        with self._close_lock:  # not after the number was given back: it may be another one's socket then
+        with self._close_lock:  # after `close`, the file descriptor may belong to another socket
             self._shut(socket.SHUT_RD if reads_only else socket.SHUT_RDWR)
 
     def _shut(self, how: int) -> None:
-        with contextlib.suppress(OSError):  # the peer was faster, or it is closed
+        with contextlib.suppress(OSError):  # already disconnected or closed
             self._socket.shutdown(how)
 
     def close(self) -> None:
-        """End the connection; again is harmless."""
+        """Close the connection. This is idempotent."""
         with self._close_lock:
             if self.is_closed:
                 return
             self.is_closed = self.is_broken = True
-            self._shut(socket.SHUT_RDWR)  # a thread that still waits in the kernel would not notice a mere close
+            self._shut(socket.SHUT_RDWR)  # close alone would not wake a thread that is blocked on the socket
             self._socket.close()
 
     # --- the kernel's timeouts and errors ---------------------------------------------------------------
 
     def _arm(self, option: int, deadline: Deadline, doing: str) -> None:
-        """Give the kernel's next wait its limit; raise `DeadlineExceeded` when the deadline has passed."""
+        """Set the socket timeout for the next call; raise `DeadlineExceeded` if the deadline has passed."""
         wait_s = deadline.at_s - time.monotonic()
         if wait_s <= 0:
             self._check(deadline, doing)
@@ -361,8 +363,8 @@ class SocketStream:
             self._limit_waits(option, wait_s)
 
     def _limit_waits(self, option: int, wait_s: float) -> None:
-        """Let no wait in the kernel take longer than `wait_s`; needed only when that is not among `_waits_s`."""
-        # A power of two: what is left of the same deadline in the next call is then seldom worth another change.
+        """Set a socket timeout of at most `wait_s`. Callers skip this if `_waits_s` already covers `wait_s`."""
+        # Round down to a power of two, so that later calls with the same deadline rarely need another setsockopt.
         wait_s = min(max(math.ldexp(0.5, math.frexp(wait_s)[1]), KERNEL_WAIT_MIN_S), KERNEL_WAIT_MAX_S)
         try:
             self._socket.setsockopt(socket.SOL_SOCKET, option, _TIMEVAL.pack(int(wait_s), int(wait_s % 1 * 1_000_000)))
@@ -396,20 +398,20 @@ class SocketStream:
     def _file_error(self, error: OSError | ValueError) -> DfsError:
         if isinstance(error, OSError) and error.errno in _FILE_ERRORS:
             self.is_broken = True
-            return DiskFailed(f"a file of this node cannot be read while it is sent: {error.strerror}")
+            return DiskFailed(f"cannot read a local file while sending it: {error.strerror}")
         return self._lost(error)
 
     def _lost(self, error: OSError | ValueError | None) -> DfsError:
-        """Return our error for a broken stream (`None`: the peer closed it; ValueError: a closed descriptor)."""
+        """Mark the stream as broken and return the error. None means EOF; ValueError means a closed descriptor."""
         self.is_broken = True
         return lost_error(self.address, error if isinstance(error, OSError) else None)
 
 
 class BufferPool:
-    """Buffers of up to `size_max` bytes, at most `count_max` of them kept, each used again when nobody has a view of
-    it. Thread-safe.
+    """A pool of at most `count_max` buffers of up to `size_max` bytes. Thread-safe.
 
-    Fresh memory costs more than the bytes that go into it: the kernel clears every page, and bytearray once more.
+    A buffer is reused once no memoryview refers to it. A new buffer costs more than filling it, because both the kernel
+    and bytearray zero its pages.
     """
 
     def __init__(self, size_max: int, count_max: int) -> None:
@@ -419,9 +421,9 @@ class BufferPool:
         self._buffers: list[bytearray] = []
 
     def take(self, size: int) -> memoryview:
-        """Return memory of `size` bytes that nobody else has, whatever is in it: the caller fills all of it.
+        """Return an unshared buffer of `size` bytes with arbitrary content. The caller must fill all of it.
 
-        Nothing larger than that is made, or a lone small read would pay for a large one.
+        A new buffer is no larger than requested, so that a single small read does not pay for a large allocation.
         """
         if size > self._size_max or size <= SMALL_SIZE:
             return memoryview(bytearray(size))
@@ -430,7 +432,7 @@ class BufferPool:
             for buffer in free:
                 if len(buffer) >= size:
                     return memoryview(buffer)[:size]
-            if free:  # all too small: the new one takes a place of theirs
+            if free:  # all free buffers are too small; replace one
                 self._buffers = [buffer for buffer in self._buffers if buffer is not free[0]]
             buffer = bytearray(size)
             if len(self._buffers) < self._count_max:
@@ -439,7 +441,7 @@ class BufferPool:
 
 
 def _is_free(buffer: bytearray) -> bool:
-    """Whether no view of a buffer is left anywhere: the interpreter refuses to resize one that is seen."""
+    """Return whether no memoryview refers to `buffer`. Python refuses to resize a bytearray that has one."""
     try:
         buffer.append(0)
     except BufferError:

@@ -1,4 +1,4 @@
-"""Names with several addresses, names that lead to the wrong one, and addresses that come late."""
+"""Tests for host names with several addresses, names that resolve to loopback, and late addresses."""
 
 from __future__ import annotations
 
@@ -19,30 +19,30 @@ from dfs.net.aio_channel import AioChannel
 from dfs.net.aio_server import AioServer, RequestContext
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import Done, Message, Ping
-from dfs.net.resolver import NAMES, Place, Places, look_up
+from dfs.net.resolver import NAMES, ResolvedAddress, ResolvedAddresses, look_up
 from dfs.net.sockets import LateAddresses, loopback_behind
 from dfs.net.stream import SocketStream
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 SILENT, GOOD = "127.0.0.2", "127.0.0.3"
 
 
-def told(caplog: pytest.LogCaptureFixture) -> str:
-    """Return all that stands in the log."""
+def logged(caplog: pytest.LogCaptureFixture) -> str:
+    """Return the captured log as text."""
     return "\n".join(f"{record.getMessage()} {vars(record)['dfs_fields']}" for record in caplog.records)
 
 
-def places(*hosts: str) -> Places:
-    return tuple(Place(socket.AF_INET, socket.SOCK_STREAM, 6, (host, 0)) for host in hosts)
+def addresses(*hosts: str) -> ResolvedAddresses:
+    return tuple(ResolvedAddress(socket.AF_INET, socket.SOCK_STREAM, 6, (host, 0)) for host in hosts)
 
 
 @pytest.fixture
-def known(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Places | Exception]]:
-    """What the name service says."""
-    answers: dict[str, Places | Exception] = {}
+def known(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, ResolvedAddresses | Exception]]:
+    """Override DNS results by host name."""
+    answers: dict[str, ResolvedAddresses | Exception] = {}
 
-    def answer(host: str) -> Places:
+    def answer(host: str) -> ResolvedAddresses:
         found = answers.get(host)
         if isinstance(found, Exception):
             raise found
@@ -56,7 +56,7 @@ def known(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Places | Except
 
 @pytest.fixture
 def port() -> Iterator[int]:
-    """A port that is silent at the first address, its queue being full, and free at the second."""
+    """Return a port that is unresponsive at the first address, because its backlog is full, and free at the second."""
     with contextlib.ExitStack() as stack:
         silent = stack.enter_context(socket.socket())
         silent.bind((SILENT, 0))
@@ -68,17 +68,19 @@ def port() -> Iterator[int]:
         yield silent.getsockname()[1]
 
 
-def test_silent_first_address_does_not_keep_the_second_from_being_tried(
-    known: dict[str, Places | Exception], port: int
+def test_unresponsive_first_address_falls_back_to_the_second(
+    known: dict[str, ResolvedAddresses | Exception], port: int
 ) -> None:
-    known["peer"] = places(SILENT, GOOD)
+    known["peer"] = addresses(SILENT, GOOD)
     with socket.create_server((GOOD, port)):
         SocketStream.connect(f"peer:{port}", Deadline.after(2.0), is_bulk=False).close()
-        assert [place.host for place in NAMES.places("peer", PATIENCE_S)] == [GOOD, SILENT]
+        assert [resolved.host for resolved in NAMES.resolve("peer", TIMEOUT_S)] == [GOOD, SILENT]
 
 
-def test_silent_first_address_does_not_stop_a_loop_either(known: dict[str, Places | Exception], port: int) -> None:
-    known["peer"] = places(SILENT, GOOD)
+def test_unresponsive_first_address_falls_back_with_asyncio(
+    known: dict[str, ResolvedAddresses | Exception], port: int
+) -> None:
+    known["peer"] = addresses(SILENT, GOOD)
 
     async def answer(_message: Message, _context: RequestContext) -> Message:
         return Done()
@@ -87,7 +89,7 @@ def test_silent_first_address_does_not_stop_a_loop_either(known: dict[str, Place
         server = await AioServer.start(f"{GOOD}:{port}", KEY, answer, allowed=frozenset({Ping}))
         channel = await AioChannel.connect(f"peer:{port}", KEY, Deadline.after(4.0))
         try:
-            return await channel.call(Ping(), Deadline.after(PATIENCE_S))
+            return await channel.call(Ping(), Deadline.after(TIMEOUT_S))
         finally:
             await channel.close()
             await server.close()
@@ -95,7 +97,7 @@ def test_silent_first_address_does_not_stop_a_loop_either(known: dict[str, Place
     assert asyncio.run(trial()) == Done()
 
 
-def test_address_that_is_not_there_yet_is_waited_for_and_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_unavailable_address_is_retried_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -104,45 +106,45 @@ def test_address_that_is_not_there_yet_is_waited_for_and_said_once(caplog: pytes
         assert not late.are_ready()
         assert not LateAddresses(["192.0.2.1:7401"]).are_ready()
     assert late.are_ready()
-    assert told(caplog).count(f"cannot listen at {address}") == 1
-    assert "does not have that address" in told(caplog)
-    assert "address_ready" in told(caplog)
+    assert logged(caplog).count(f"cannot listen at {address}") == 1
+    assert "does not have that address" in logged(caplog)
+    assert "address_ready" in logged(caplog)
 
 
-def test_name_that_does_not_resolve_yet_is_waited_for(
-    known: dict[str, Places | Exception], caplog: pytest.LogCaptureFixture
+def test_unresolvable_name_is_retried(
+    known: dict[str, ResolvedAddresses | Exception], caplog: pytest.LogCaptureFixture
 ) -> None:
     known["node1"] = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
     late = LateAddresses(["node1:0"])
     assert not late.are_ready()
-    assert "Temporary failure in name resolution" in told(caplog)
-    known["node1"] = places("127.0.0.1")
+    assert "Temporary failure in name resolution" in logged(caplog)
+    known["node1"] = addresses("127.0.0.1")
     assert late.are_ready()
 
 
-def test_own_name_that_leads_to_loopback_only_is_warned_of(
-    known: dict[str, Places | Exception], caplog: pytest.LogCaptureFixture
+def test_own_name_on_loopback_logs_a_warning(
+    known: dict[str, ResolvedAddresses | Exception], caplog: pytest.LogCaptureFixture
 ) -> None:
-    known["node1"] = places("127.0.1.1")
+    known["node1"] = addresses("127.0.1.1")
     assert LateAddresses(["node1:0"]).are_ready()
-    assert "127.0.1.1" in told(caplog)
-    assert "/etc/hosts" in told(caplog)
+    assert "127.0.1.1" in logged(caplog)
+    assert "/etc/hosts" in logged(caplog)
     assert [loopback_behind(host) for host in ("localhost", "127.0.0.1", "::1")] == ["", "", ""]
 
 
-def test_name_that_leads_away_from_loopback_later_is_noticed_once_the_address_is_there(
-    known: dict[str, Places | Exception], monkeypatch: pytest.MonkeyPatch
+def test_move_away_from_loopback_is_detected_once_the_address_is_local(
+    known: dict[str, ResolvedAddresses | Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    known["node1"] = places("127.0.1.1")
+    known["node1"] = addresses("127.0.1.1")
     late = LateAddresses([f"node1:{free_ports(1)[0]}"])
     assert late.are_ready()
     assert not late.have_moved()
     NAMES.forget()
-    known["node1"] = places("192.0.2.1")
+    known["node1"] = addresses("192.0.2.1")
     assert not late.have_moved(), "this machine has no such address yet"
     NAMES.forget()
-    known["node1"] = places(GOOD)
-    monkeypatch.setattr(sockets, "loopback_behind", lambda _host: "")  # it stands for one that others reach
+    known["node1"] = addresses(GOOD)
+    monkeypatch.setattr(sockets, "loopback_behind", lambda _host: "")  # treat GOOD as an externally reachable address
     assert late.have_moved()
 
 
@@ -150,5 +152,5 @@ def test_name_that_leads_away_from_loopback_later_is_noticed_once_the_address_is
     ("number", "question"),
     [(errno.ENETUNREACH, "this machine has no route to it"), (errno.EHOSTUNREACH, "is the machine up")],
 )
-def test_who_reaches_nobody_hears_whose_network_it_is(number: int, question: str) -> None:
+def test_connect_error_distinguishes_local_from_remote_failure(number: int, question: str) -> None:
     assert question in sockets.connect_error("10.0.0.1:7401", OSError(number, os.strerror(number))).message

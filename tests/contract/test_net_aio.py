@@ -1,4 +1,4 @@
-"""The asyncio driver alone: many calls at once, and the limits that keep one peer from harming the others."""
+"""Tests for the asyncio transport: multiplexing, the fast path, shutdown and per-connection limits."""
 
 from __future__ import annotations
 
@@ -16,27 +16,32 @@ from dfs.config import split_address
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, InternalError, Overloaded, ProtocolError
 from dfs.net import aio_channel, aio_server
 from dfs.net.aio_channel import WRITE_BUFFER_MAX, AioChannel, FrameConnection
-from dfs.net.aio_server import AioLimits, AioServer, DirectFuture, RequestContext, ShortWay
+from dfs.net.aio_server import AioLimits, AioServer, DirectFuture, RequestContext, ShortWay, _ServerConnection
 from dfs.net.auth import ClusterKey
 from dfs.net.frames import FrameParser, encode_frame
 from dfs.net.messages import Done, ErrorReply, ListTrash, Message, Ping, Stat, decode, encode
 from dfs.net.session import NONCE_SIZE, Handshake, Role
-from dfs.net.sockets import place_text
+from dfs.net.sockets import endpoint_text
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 ALLOWED: frozenset[type[Message]] = frozenset({Ping, Stat})
 Answer = Callable[[Message, RequestContext], Awaitable[Message]]
 
 
-def patience() -> Deadline:
-    return Deadline.after(PATIENCE_S)
+def long_deadline() -> Deadline:
+    return Deadline.after(TIMEOUT_S)
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - what is waited for has no event
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110 - there is no event for these conditions
             await asyncio.sleep(0.002)
+
+
+def only_connection(server: AioServer) -> _ServerConnection:
+    (connection,) = server._authenticated
+    return connection
 
 
 def serve(
@@ -45,7 +50,7 @@ def serve(
     short_ways: dict[int, ShortWay] | None = None,
     **limits: Any,
 ) -> None:
-    """Run `work` beside a server that answers with `answer`."""
+    """Run `work` against a server whose handler is `answer`."""
 
     async def run() -> None:
         made = AioLimits(**{"drain_s": 1.0, **limits})
@@ -60,7 +65,7 @@ def serve(
 
 
 async def raw_client(address: str, *, receive_buffer: int = 0) -> socket.socket:
-    """Return an authenticated socket of the test's own, to misbehave with."""
+    """Return a raw socket that has completed the handshake."""
     loop = asyncio.get_running_loop()
     host, _, port = address.rpartition(":")
     sock = socket.socket()
@@ -68,9 +73,9 @@ async def raw_client(address: str, *, receive_buffer: int = 0) -> socket.socket:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
     sock.setblocking(False)
     await loop.sock_connect(sock, (host, int(port)))
-    places = place_text(sock.getpeername()), address
+    endpoints = endpoint_text(sock.getpeername()), address
     nonce = secrets.token_bytes(NONCE_SIZE)
-    handshake = Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, nonce, places=places)
+    handshake = Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, nonce, endpoints=endpoints)
     await loop.sock_sendall(sock, handshake.start())
     reply = b""
     while not handshake.is_done:
@@ -81,16 +86,16 @@ async def raw_client(address: str, *, receive_buffer: int = 0) -> socket.socket:
     return sock
 
 
-def test_many_calls_share_a_connection_and_late_answers_find_their_calls() -> None:
+def test_out_of_order_replies_reach_their_calls() -> None:
     async def answer(message: Message, context: RequestContext) -> Message:
         assert isinstance(message, Stat)
-        for _ in range(int(message.path) % 5):  # answers leave in another order than requests came
+        for _ in range(int(message.path) % 5):  # reorder the replies
             await asyncio.sleep(0)
         return ErrorReply("conflict", message.path, {"request": str(context.request_id)})
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
-        calls = [channel.call(Stat(str(index)), patience()) for index in range(300)]
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
+        calls = [channel.call(Stat(str(index)), long_deadline()) for index in range(300)]
         errors = await asyncio.gather(*calls, return_exceptions=True)
         assert [str(error) for error in errors] == [str(index) for index in range(300)]
         await channel.close()
@@ -98,7 +103,7 @@ def test_many_calls_share_a_connection_and_late_answers_find_their_calls() -> No
     serve(answer, work)
 
 
-def test_answers_that_need_no_task_find_their_calls() -> None:
+def test_direct_future_replies_reach_their_calls() -> None:
     waiting: list[DirectFuture] = []
 
     def answer(message: Message, context: RequestContext) -> DirectFuture:
@@ -114,9 +119,9 @@ def test_answers_that_need_no_task_find_their_calls() -> None:
         return promise
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
         count = 3 * aio_server.REQUESTS_MAX
-        calls = [asyncio.ensure_future(channel.call(Stat(str(index)), patience())) for index in range(count)]
+        calls = [asyncio.ensure_future(channel.call(Stat(str(index)), long_deadline())) for index in range(count)]
         await until(lambda: len(waiting) == count // 3 and sum(call.done() for call in calls) == 2 * count // 3)
         for number, promise in enumerate(reversed(waiting)):
             if number % 2:
@@ -135,11 +140,11 @@ def test_answers_that_need_no_task_find_their_calls() -> None:
     serve(answer, work)
 
 
-async def _ordinary(message: Message, context: RequestContext) -> Message:
-    return ErrorReply("conflict", "the ordinary way")
+async def _slow_path(message: Message, context: RequestContext) -> Message:
+    return ErrorReply("conflict", "the slow path")
 
 
-def test_only_a_request_that_comes_alone_and_whole_goes_the_short_way() -> None:
+def test_only_a_single_complete_request_takes_the_fast_path() -> None:
     taken: list[tuple[bytes, float]] = []
 
     def take(header: bytes, wait_s: float, reply: Callable[[Message], None]) -> bool:
@@ -171,7 +176,7 @@ def test_only_a_request_that_comes_alone_and_whole_goes_the_short_way() -> None:
         await loop.sock_sendall(sock, asked("/a", 3) + asked("/a", 4))
         assert await answers(2) == [(3, ErrorReply), (4, ErrorReply)]
         await loop.sock_sendall(sock, asked("/a", 5)[:40])
-        await asyncio.sleep(0.05)
+        await until(lambda: only_connection(server)._parser.has_partial)
         await loop.sock_sendall(sock, asked("/a", 5)[40:])
         assert await answers(1) == [(5, ErrorReply)]
         assert len(taken) == 1
@@ -179,10 +184,10 @@ def test_only_a_request_that_comes_alone_and_whole_goes_the_short_way() -> None:
         assert await answers(1) == [(6, Done)]
         sock.close()
 
-    serve(_ordinary, work, {Stat.type_code: take})
+    serve(_slow_path, work, {Stat.type_code: take})
 
 
-def test_a_server_that_closes_answers_what_is_on_its_short_way() -> None:
+def test_close_answers_the_pending_fast_path_request() -> None:
     waiting: list[Callable[[Message], None]] = []
 
     def take(_header: bytes, _wait_s: float, reply: Callable[[Message], None]) -> bool:
@@ -190,23 +195,25 @@ def test_a_server_that_closes_answers_what_is_on_its_short_way() -> None:
         return True
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
-        call = asyncio.ensure_future(channel.call(Stat("/a"), patience()))
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
+        call = asyncio.ensure_future(channel.call(Stat("/a"), long_deadline()))
         await until(lambda: bool(waiting))
-        with pytest.raises(Conflict, match="ordinary"):
-            await channel.call(Ping(), patience())
+        with pytest.raises(Conflict, match="slow path"):
+            await channel.call(Ping(), long_deadline())
+        connection = only_connection(server)
         closing = asyncio.ensure_future(server.close())
-        await asyncio.sleep(0.01)
+        await until(lambda: connection._is_finishing)
+        assert connection.is_open
         assert not closing.done()
         waiting[0](Done())
         assert await call == Done()
         await closing
         await channel.close()
 
-    serve(_ordinary, work, {Stat.type_code: take}, drain_s=PATIENCE_S)
+    serve(_slow_path, work, {Stat.type_code: take}, drain_s=TIMEOUT_S)
 
 
-def test_more_requests_than_the_stack_is_deep_are_answered_at_once() -> None:
+def test_many_immediate_replies_do_not_overflow_the_stack() -> None:
     def answer(message: Message, context: RequestContext) -> DirectFuture:
         promise = DirectFuture()
         promise.give(Done())
@@ -227,7 +234,7 @@ def test_more_requests_than_the_stack_is_deep_are_answered_at_once() -> None:
     serve(answer, work)
 
 
-def test_answers_that_are_known_at_once_pile_up_no_higher_than_the_write_buffer_and_leave_the_loop_its_turns() -> None:
+def test_immediate_replies_respect_backpressure_and_yield_to_the_loop() -> None:
     given = of_turn = most = 0
     reply = ErrorReply("conflict", "x" * 50_000)
 
@@ -253,19 +260,20 @@ def test_answers_that_are_known_at_once_pile_up_no_higher_than_the_write_buffer_
         expected = encode_frame(reply.type_code, encode(reply), request_id=7)
         assert count * len(expected) > WRITE_BUFFER_MAX
         await loop.run_in_executor(None, sock.sendall, frame * count)
-        await until(lambda: given > 0)
-        await asyncio.sleep(0.05)  # time enough to begin what must not be begun
-        assert given < count, "more is begun than the peer takes"
+        await until(lambda: given > 0 and only_connection(server).is_write_paused)
+        for _ in range(count):  # without backpressure, each loop iteration would start more requests
+            await asyncio.sleep(0)
+        assert given < count, "requests were started although the peer is not reading"
         got = await loop.run_in_executor(None, sock.recv, count * len(expected), socket.MSG_WAITALL)
         assert got == expected * count
         assert given == count
-        assert 0 < most <= 8, "other connections wait for this one"
+        assert 0 < most <= 8, "one connection monopolized the loop"
         sock.close()
 
     serve(answer, work, requests_max=8)
 
 
-def test_an_answer_that_fails_while_its_server_closes_is_told_to_its_caller_and_to_nobody_else() -> None:
+def test_error_during_close_is_reported_only_to_the_caller() -> None:
     promise, is_asked = DirectFuture(), asyncio.Event()
     stray: list[dict[str, Any]] = []
 
@@ -275,25 +283,26 @@ def test_an_answer_that_fails_while_its_server_closes_is_told_to_its_caller_and_
 
     async def work(server: AioServer) -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _, context: stray.append(context))
-        channel = await AioChannel.connect(server.address, KEY, patience())
-        call = asyncio.ensure_future(channel.call(Ping(), patience()))
-        async with asyncio.timeout(PATIENCE_S):
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
+        call = asyncio.ensure_future(channel.call(Ping(), long_deadline()))
+        async with asyncio.timeout(TIMEOUT_S):
             await is_asked.wait()
+        connection = only_connection(server)
         closing = asyncio.ensure_future(server.close())
-        await asyncio.sleep(0.01)
-        promise.fail(Conflict("it leads no more"))
-        with pytest.raises(Conflict, match="no more"):
+        await until(lambda: connection._is_stopping)
+        promise.fail(Conflict("no longer the leader"))
+        with pytest.raises(Conflict, match="no longer"):
             await call
         await closing
         await channel.close()
         del closing
         gc.collect()
 
-    serve(answer, work, drain_s=PATIENCE_S)
+    serve(answer, work, drain_s=TIMEOUT_S)
     assert stray == []
 
 
-def test_a_server_that_closes_waits_for_its_answers_as_long_as_it_may() -> None:
+def test_close_waits_for_pending_replies() -> None:
     promise, is_asked = DirectFuture(), asyncio.Event()
 
     def answer(message: Message, context: RequestContext) -> DirectFuture:
@@ -301,19 +310,21 @@ def test_a_server_that_closes_waits_for_its_answers_as_long_as_it_may() -> None:
         return promise
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
-        call = asyncio.ensure_future(channel.call(Ping(), patience()))
-        async with asyncio.timeout(PATIENCE_S):
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
+        call = asyncio.ensure_future(channel.call(Ping(), long_deadline()))
+        async with asyncio.timeout(TIMEOUT_S):
             await is_asked.wait()
+        connection = only_connection(server)
         closing = asyncio.ensure_future(server.close())
-        await asyncio.sleep(0.01)
+        await until(lambda: connection._is_stopping)
+        assert connection.is_open
         assert not closing.done()
         promise.give(Done())
         assert await call == Done()
         await closing
         await channel.close()
 
-    serve(answer, work, drain_s=PATIENCE_S)
+    serve(answer, work, drain_s=TIMEOUT_S)
 
 
 def test_requests_in_progress_are_bounded_per_connection() -> None:
@@ -329,12 +340,12 @@ def test_requests_in_progress_are_bounded_per_connection() -> None:
         return Done()
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
-        calls = [asyncio.create_task(channel.call(Ping(), patience())) for _ in range(50)]
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
+        calls = [asyncio.create_task(channel.call(Ping(), long_deadline())) for _ in range(50)]
         await until(lambda: running == 3)
-        other = await AioChannel.connect(server.address, KEY, patience())
-        call = asyncio.create_task(other.call(Ping(), patience()))
-        await until(lambda: running == 4)  # a full connection does not hold up another one
+        other = await AioChannel.connect(server.address, KEY, long_deadline())
+        call = asyncio.create_task(other.call(Ping(), long_deadline()))
+        await until(lambda: running == 4)  # a saturated connection does not block another one
         gate.set()
         assert await asyncio.gather(*calls, call) == [Done()] * 51
         assert most <= 6
@@ -344,7 +355,7 @@ def test_requests_in_progress_are_bounded_per_connection() -> None:
     serve(answer, work, requests_max=3)
 
 
-def test_peer_that_does_not_take_its_replies_is_cut_off() -> None:
+def test_peer_that_stops_reading_is_disconnected() -> None:
     async def answer(message: Message, context: RequestContext) -> Message:
         return ErrorReply("conflict", "x" * 500_000)
 
@@ -356,16 +367,16 @@ def test_peer_that_does_not_take_its_replies_is_cut_off() -> None:
             await loop.sock_sendall(sock, asking)
             await until(lambda: server.connection_count == 1)
             await until(lambda: server.connection_count == 0)
-        channel = await AioChannel.connect(server.address, KEY, patience())
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
         with pytest.raises(Conflict, match="xxx"):
-            await channel.call(Ping(), patience())
+            await channel.call(Ping(), long_deadline())
         await channel.close()
 
-    serve(answer, work, stall_timeout_s=1.5, requests_max=8)  # the one that takes its reply has to keep it, too
+    serve(answer, work, stall_timeout_s=1.5, requests_max=8)  # the well-behaved client must meet this timeout too
 
 
 @pytest.mark.parametrize("size", [1, 35, 36, 40])
-def test_frame_left_unfinished_by_an_authenticated_peer_is_cut_off(size: int) -> None:
+def test_peer_that_leaves_a_frame_incomplete_is_disconnected(size: int) -> None:
     async def answer(message: Message, context: RequestContext) -> Message:
         return Done()
 
@@ -380,24 +391,24 @@ def test_frame_left_unfinished_by_an_authenticated_peer_is_cut_off(size: int) ->
     serve(answer, work, stall_timeout_s=0.2)
 
 
-def test_stranger_that_waited_longest_makes_room_before_its_time_is_up() -> None:
+def test_oldest_unauthenticated_connection_is_evicted() -> None:
     async def answer(message: Message, context: RequestContext) -> Message:
         return Done()
 
     async def work(server: AioServer) -> None:
-        strangers = [await asyncio.open_connection(*split_address(server.address)) for _ in range(3)]
-        async with asyncio.timeout(PATIENCE_S):
-            assert await strangers[0][0].read() == b""
+        unauthenticated = [await asyncio.open_connection(*split_address(server.address)) for _ in range(3)]
+        async with asyncio.timeout(TIMEOUT_S):
+            assert await unauthenticated[0][0].read() == b""
         assert server.connection_count == 2
         assert server.refusals.total == 1
-        for _, writer in strangers:
+        for _, writer in unauthenticated:
             writer.close()
         await until(lambda: server.connection_count == 0)
 
-    serve(answer, work, handshakes_max=2, handshake_timeout_s=10 * PATIENCE_S)
+    serve(answer, work, handshakes_max=2, handshake_timeout_s=10 * TIMEOUT_S)
 
 
-def test_replies_of_one_turn_of_the_loop_leave_in_one_write() -> None:
+def test_replies_of_one_loop_iteration_are_coalesced() -> None:
     class FakeTransport(asyncio.Transport):
         def __init__(self) -> None:
             super().__init__()
@@ -431,7 +442,7 @@ def test_replies_of_one_turn_of_the_loop_leave_in_one_write() -> None:
         await asyncio.sleep(0)
         assert transport.written == [b"0123456789", b"later"]
         connection.write(b"first")
-        connection.write(b"alone", is_alone=True)  # it neither waits nor overtakes
+        connection.write(b"alone", is_alone=True)  # sent immediately, but in order
         assert transport.written[2:] == [b"firstalone"]
         await asyncio.sleep(0)
         assert transport.written[3:] == []
@@ -442,7 +453,7 @@ def test_replies_of_one_turn_of_the_loop_leave_in_one_write() -> None:
     asyncio.run(run())
 
 
-def test_message_that_is_not_allowed_is_refused_and_the_connection_lives_on() -> None:
+def test_disallowed_message_is_rejected_and_the_connection_stays_open() -> None:
     seen: list[Message] = []
 
     async def answer(message: Message, context: RequestContext) -> Message:
@@ -450,11 +461,11 @@ def test_message_that_is_not_allowed_is_refused_and_the_connection_lives_on() ->
         return Done()
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
         for refused in (ListTrash(), Done()):
             with pytest.raises(ProtocolError, match=f"{type(refused).__name__} is not accepted"):
-                await channel.call(refused, patience())
-        assert await channel.call(Ping(), patience()) == Done()
+                await channel.call(refused, long_deadline())
+        assert await channel.call(Ping(), long_deadline()) == Done()
         assert seen == [Ping()]
         await channel.close()
 
@@ -469,17 +480,17 @@ def test_handler_that_outlives_its_deadline_is_cancelled_and_logged(
 
     async def answer(message: Message, context: RequestContext) -> Message:
         try:
-            await asyncio.sleep(PATIENCE_S)
+            await asyncio.sleep(TIMEOUT_S)
         except asyncio.CancelledError:
             cancelled.set()
             raise
         return Done()
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
         with pytest.raises(DeadlineExceeded, match=channel.address):
             await channel.call(Ping(), Deadline.after(0.1))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await cancelled.wait()
         await channel.close()
 
@@ -487,7 +498,7 @@ def test_handler_that_outlives_its_deadline_is_cancelled_and_logged(
     assert "request_cancelled" in caplog.text
 
 
-def test_late_reply_and_cancelled_call_harm_no_other_call() -> None:
+def test_timed_out_and_cancelled_calls_do_not_affect_others() -> None:
     gate = asyncio.Event()
 
     async def answer(message: Message, context: RequestContext) -> Message:
@@ -496,33 +507,33 @@ def test_late_reply_and_cancelled_call_harm_no_other_call() -> None:
         return Done()
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
         with pytest.raises(DeadlineExceeded):
             await channel.call(Stat("/late"), Deadline.after(0.05))
-        task = asyncio.create_task(channel.call(Stat("/cancelled"), patience()))
+        task = asyncio.create_task(channel.call(Stat("/cancelled"), long_deadline()))
         await asyncio.sleep(0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
         gate.set()
-        assert await channel.call(Ping(), patience()) == Done()
+        assert await channel.call(Ping(), long_deadline()) == Done()
         await channel.close()
 
     serve(answer, work)
 
 
-def test_calls_that_wait_when_the_connection_is_lost_fail_with_the_address() -> None:
+def test_lost_connection_fails_outstanding_calls_with_the_address() -> None:
     started = 0
 
     async def answer(message: Message, context: RequestContext) -> Message:
         nonlocal started
         started += 1
-        await asyncio.sleep(PATIENCE_S)
+        await asyncio.sleep(TIMEOUT_S)
         return Done()
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
-        calls = [asyncio.create_task(channel.call(Ping(), patience())) for _ in range(3)]
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
+        calls = [asyncio.create_task(channel.call(Ping(), long_deadline())) for _ in range(3)]
         await until(lambda: started == 3)
         await server.close()
         for call in calls:
@@ -535,7 +546,7 @@ def test_calls_that_wait_when_the_connection_is_lost_fail_with_the_address() -> 
     serve(answer, work, drain_s=0.1)
 
 
-def test_calls_of_one_channel_are_bounded_by_a_named_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_outstanding_calls_raise_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(aio_channel, "CALLS_MAX", 2)
     gate = asyncio.Event()
 
@@ -544,11 +555,11 @@ def test_calls_of_one_channel_are_bounded_by_a_named_error(monkeypatch: pytest.M
         return Done()
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
-        calls = [asyncio.create_task(channel.call(Ping(), patience())) for _ in range(2)]
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
+        calls = [asyncio.create_task(channel.call(Ping(), long_deadline())) for _ in range(2)]
         await asyncio.sleep(0)
         with pytest.raises(Overloaded, match="2 calls"):
-            await channel.call(Ping(), patience())
+            await channel.call(Ping(), long_deadline())
         gate.set()
         assert await asyncio.gather(*calls) == [Done(), Done()]
         await channel.close()
@@ -561,15 +572,15 @@ def test_reply_that_is_too_large_becomes_an_error_reply() -> None:
         return ErrorReply("conflict", "x" * 9_000_000)
 
     async def work(server: AioServer) -> None:
-        channel = await AioChannel.connect(server.address, KEY, patience())
-        with pytest.raises(ProtocolError, match="ask for less"):
-            await channel.call(Ping(), patience())
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
+        with pytest.raises(ProtocolError, match="use smaller requests"):
+            await channel.call(Ping(), long_deadline())
         await channel.close()
 
     serve(answer, work)
 
 
-def test_payload_at_a_port_that_takes_none_is_thrown_away_and_the_connection_lives_on() -> None:
+def test_payload_is_discarded_and_the_connection_stays_open() -> None:
     seen: list[Message] = []
 
     async def answer(message: Message, context: RequestContext) -> Message:
@@ -583,7 +594,7 @@ def test_payload_at_a_port_that_takes_none_is_thrown_away_and_the_connection_liv
             sent = encode_frame(Ping.type_code, encode(Ping()), request_id=1, payload_size=size) + bytes(size)
             await loop.sock_sendall(sock, sent + encode_frame(Stat.type_code, encode(Stat("/")), request_id=2))
             replies: list[tuple[int, Message]] = []
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while len(replies) < 2:
                     frames = parser.feed(await loop.sock_recv(sock, 1000))
                     replies += [(head.request_id, decode(head.type_code, header)) for head, header in frames]
@@ -596,7 +607,7 @@ def test_payload_at_a_port_that_takes_none_is_thrown_away_and_the_connection_liv
     serve(answer, work)
 
 
-def test_context_carries_the_callers_deadline_and_a_default_when_it_says_none() -> None:
+def test_context_has_the_callers_deadline_or_the_default() -> None:
     left: list[float] = []
 
     async def answer(message: Message, context: RequestContext) -> Message:
@@ -606,7 +617,7 @@ def test_context_carries_the_callers_deadline_and_a_default_when_it_says_none() 
 
     async def work(server: AioServer) -> None:
         loop = asyncio.get_running_loop()
-        channel = await AioChannel.connect(server.address, KEY, patience())
+        channel = await AioChannel.connect(server.address, KEY, long_deadline())
         await channel.call(Ping(), Deadline.after(5))
         await channel.call(Ping(), Deadline.after(10_000))
         with await raw_client(server.address) as sock:

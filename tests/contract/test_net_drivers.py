@@ -1,6 +1,6 @@
-"""Both drivers, as server and as client, in all pairs: they must be indistinguishable on the wire.
+"""Tests that the blocking and asyncio transports interoperate, in every pairing of client and server.
 
-Hostile peers are met here too, because each server must treat them alike. Everything runs over loopback.
+Both servers must also treat misbehaving peers identically. All connections use loopback.
 """
 
 from __future__ import annotations
@@ -46,31 +46,31 @@ from dfs.net.frames import (
 from dfs.net.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import Done, ErrorReply, Message, Ping, Pong, Stat, decode, encode
 from dfs.net.session import ANSWER_SIZE, HELLO_SIZE, NONCE_SIZE, OLD_HELLO_SIZE, PROOF_SIZE, Handshake, Role
-from dfs.net.sockets import place_text
+from dfs.net.sockets import endpoint_text
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 OTHER_KEY = ClusterKey.from_secret(b"t" * 32, "demo")
-PATIENCE_S = 20.0  # far more than anything here needs, far less than the test's own timeout
-HANDSHAKE_TIMEOUT_S = 1.5  # where a stranger is to be dropped; whoever is honest has to keep it, too, on a busy machine
+TIMEOUT_S = 20.0  # generous for every operation here, but well below the test timeout
+HANDSHAKE_TIMEOUT_S = 1.5  # for tests of the timeout; legitimate clients must meet it too, even under load
 HANDSHAKES_MAX = 4
 CONNECTIONS_MAX = 3
 
 T = TypeVar("T")
 
 
-def patience() -> Deadline:
-    return Deadline.after(PATIENCE_S)
+def long_deadline() -> Deadline:
+    return Deadline.after(TIMEOUT_S)
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = patience()
+    deadline = long_deadline()
     while not condition():
         deadline.check("waiting for a condition of the test")
         time.sleep(0.005)
 
 
 class LoopThread:
-    """An asyncio loop in a thread of its own."""
+    """An event loop running in its own thread."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
@@ -78,16 +78,16 @@ class LoopThread:
         self._thread.start()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self.loop).result(PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(TIMEOUT_S)
 
     def close(self) -> None:
         self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(PATIENCE_S)
+        self._thread.join(TIMEOUT_S)
         self.loop.close()
 
 
 class Service:
-    """What both servers serve."""
+    """The request handler of both servers."""
 
     def __init__(self) -> None:
         self.seen: list[Message] = []
@@ -96,7 +96,7 @@ class Service:
     def answer(self, message: Message) -> Message:
         self.seen.append(message)
         if message == Stat("/slow"):
-            self.release.wait(PATIENCE_S)
+            self.release.wait(TIMEOUT_S)
         if message == Stat("/missing"):
             raise NotFound("there is no /missing", path="/missing")
         if message == Stat("/bug"):
@@ -105,10 +105,10 @@ class Service:
 
 
 @dataclass(frozen=True)
-class Patience:
-    """How long a server waits for a peer: by default longer than any test, so that a busy machine breaks nothing."""
+class ServerTimeouts:
+    """A server's timeouts. The default handshake timeout outlasts every test, so that load cannot trigger it."""
 
-    handshake_s: float = 10 * PATIENCE_S
+    handshake_s: float = 10 * TIMEOUT_S
     drain_s: float = 1.0
 
 
@@ -120,7 +120,7 @@ class Server(Protocol):
 
 
 class BlockingServer:
-    def __init__(self, has: Patience) -> None:
+    def __init__(self, has: ServerTimeouts) -> None:
         self.service = Service()
         self.listener = Listener.bind("127.0.0.1:0")
         self.address = self.listener.address
@@ -136,28 +136,28 @@ class BlockingServer:
 
     def _handle(self, channel: Channel) -> None:
         while True:
-            request = channel.receive_request(patience())
+            request = channel.receive_request(long_deadline())
             try:
                 reply = self.service.answer(request.message)
             except DfsError as error:
                 reply = ErrorReply.of(error)
-            channel.send(reply, patience(), request_id=request.request_id)
+            channel.send(reply, long_deadline(), request_id=request.request_id)
 
     def close(self) -> None:
         self.service.release.set()
         self.stop.set()
-        self.thread.join(PATIENCE_S)
+        self.thread.join(TIMEOUT_S)
         assert not self.thread.is_alive()
 
 
 class AioServerInThread:
-    def __init__(self, has: Patience) -> None:
+    def __init__(self, has: ServerTimeouts) -> None:
         self.service = Service()
         self.loop = LoopThread()
         self.server = self.loop.run(self._start(has))
         self.address = self.server.address
 
-    async def _start(self, has: Patience) -> AioServer:
+    async def _start(self, has: ServerTimeouts) -> AioServer:
         limits = AioLimits(
             connections_max=CONNECTIONS_MAX,
             handshakes_max=HANDSHAKES_MAX,
@@ -186,7 +186,7 @@ class Client(Protocol):
 
 
 class AioClient:
-    """An AioChannel with the manners of a Channel."""
+    """A blocking wrapper that gives an `AioChannel` the interface of a `Channel`."""
 
     def __init__(self, address: str, key: ClusterKey, deadline: Deadline) -> None:
         self.loop = LoopThread()
@@ -209,16 +209,18 @@ Connect = Callable[[str, ClusterKey, Deadline], Client]
 
 
 @pytest.fixture
-def patience_of_server() -> Patience:
-    return Patience()
+def server_timeouts() -> ServerTimeouts:
+    return ServerTimeouts()
 
 
-dropping_strangers = pytest.mark.parametrize("patience_of_server", [Patience(HANDSHAKE_TIMEOUT_S)], ids=["soon"])
+short_handshake_timeout = pytest.mark.parametrize(
+    "server_timeouts", [ServerTimeouts(HANDSHAKE_TIMEOUT_S)], ids=["soon"]
+)
 
 
 @pytest.fixture(params=[BlockingServer, AioServerInThread], ids=["to_blocking", "to_aio"])
-def server(request: pytest.FixtureRequest, patience_of_server: Patience) -> Iterator[Server]:
-    started: Server = request.param(patience_of_server)
+def server(request: pytest.FixtureRequest, server_timeouts: ServerTimeouts) -> Iterator[Server]:
+    started: Server = request.param(server_timeouts)
     yield started
     started.close()
 
@@ -236,86 +238,86 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
         client.close()
 
 
-# --- what honest peers see ------------------------------------------------------------------------------
+# --- well-behaved peers
 
 
 def test_calls_are_answered_in_all_pairs(server: Server, connect: Connect) -> None:
-    client = connect(server.address, KEY, patience())
-    assert client.call(Ping(), patience()) == Pong("n1", "test", "1")
+    client = connect(server.address, KEY, long_deadline())
+    assert client.call(Ping(), long_deadline()) == Pong("n1", "test", "1")
     asked: list[Message] = [Stat("/" + "x" * size) for size in (0, 1, 16_384, 1_000_000)]
     for message in asked:
-        assert client.call(message, patience()) == Done()
+        assert client.call(message, long_deadline()) == Done()
     assert server.service.seen == [Ping(), *asked]
 
 
-def test_error_of_the_handler_arrives_as_itself(server: Server, connect: Connect) -> None:
-    client = connect(server.address, KEY, patience())
+def test_handler_error_reaches_the_client_unchanged(server: Server, connect: Connect) -> None:
+    client = connect(server.address, KEY, long_deadline())
     with pytest.raises(NotFound, match="there is no /missing") as caught:
-        client.call(Stat("/missing"), patience())
+        client.call(Stat("/missing"), long_deadline())
     assert caught.value.details == {"path": "/missing"}
-    assert client.call(Ping(), patience()) == Pong("n1", "test", "1")
+    assert client.call(Ping(), long_deadline()) == Pong("n1", "test", "1")
 
 
-def test_bug_in_a_handler_harms_its_own_caller_only(
+def test_handler_exception_affects_only_its_caller(
     server: Server, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client, other = connect(server.address, KEY, patience()), connect(server.address, KEY, patience())
+    client, other = connect(server.address, KEY, long_deadline()), connect(server.address, KEY, long_deadline())
     with pytest.raises(DfsError):
-        client.call(Stat("/bug"), patience())
-    assert other.call(Ping(), patience()) == Pong("n1", "test", "1")
+        client.call(Stat("/bug"), long_deadline())
+    assert other.call(Ping(), long_deadline()) == Pong("n1", "test", "1")
     wait_until(lambda: any(record.exc_info for record in caplog.records))
     assert "a bug in the handler" in caplog.text
 
 
-def test_call_without_answer_ends_at_its_deadline(server: Server, connect: Connect) -> None:
-    client = connect(server.address, KEY, patience())
+def test_unanswered_call_times_out(server: Server, connect: Connect) -> None:
+    client = connect(server.address, KEY, long_deadline())
     with pytest.raises(DeadlineExceeded, match=r"127\.0\.0\.1"):
         client.call(Stat("/slow"), Deadline.after(0.2))
 
 
 def test_call_after_its_deadline_is_not_sent(server: Server, connect: Connect) -> None:
-    client = connect(server.address, KEY, patience())
+    client = connect(server.address, KEY, long_deadline())
     with pytest.raises(DeadlineExceeded):
         client.call(Ping(), Deadline.after(0))
     assert server.service.seen == []
 
 
-def test_server_that_stops_ends_waiting_calls_with_a_named_error(server: Server, connect: Connect) -> None:
-    client = connect(server.address, KEY, patience())
-    client.call(Ping(), patience())
+def test_call_after_server_shutdown_is_a_connection_error(server: Server, connect: Connect) -> None:
+    client = connect(server.address, KEY, long_deadline())
+    client.call(Ping(), long_deadline())
     server.close()
     with pytest.raises(ConnectionFailed, match="lost the connection") as caught:
-        client.call(Ping(), patience())
+        client.call(Ping(), long_deadline())
     assert caught.value.details["address"] == server.address
 
 
-@pytest.mark.parametrize("patience_of_server", [Patience(drain_s=PATIENCE_S)], ids=["at_leisure"])
+@pytest.mark.parametrize("server_timeouts", [ServerTimeouts(drain_s=TIMEOUT_S)], ids=["long_drain"])
 def test_request_in_progress_is_answered_before_the_server_stops(server: Server, connect: Connect) -> None:
-    client = connect(server.address, KEY, patience())
+    client = connect(server.address, KEY, long_deadline())
     replies: list[Message] = []
-    asking = threading.Thread(target=lambda: replies.append(client.call(Stat("/slow"), patience())))
+    asking = threading.Thread(target=lambda: replies.append(client.call(Stat("/slow"), long_deadline())))
     asking.start()
     wait_until(lambda: server.service.seen == [Stat("/slow")])
-    server.close()  # lets the handler go on, then stops
-    asking.join(PATIENCE_S)
+    server.close()  # unblocks the handler, then stops
+    asking.join(TIMEOUT_S)
     assert replies == [Done()]
 
 
-def test_nobody_listening_is_a_connection_error_that_names_the_address(connect: Connect) -> None:
+def test_refused_connection_error_names_the_address(connect: Connect) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{unused.getsockname()[1]}"
         with pytest.raises(ConnectionFailed, match="is the daemon running") as caught:
-            connect(address, KEY, patience())
+            connect(address, KEY, long_deadline())
     assert caught.value.details == {"address": address}
 
 
-def test_peer_that_never_answers_a_connect_costs_no_more_than_the_deadline(connect: Connect) -> None:
+def test_connect_to_an_unresponsive_peer_times_out(connect: Connect) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(DeadlineExceeded):
         connect(f"127.0.0.1:{silent.getsockname()[1]}", KEY, Deadline.after(0.2))
 
 
-def test_connect_to_a_port_of_another_service_is_named_as_that(connect: Connect) -> None:
+def test_connect_to_another_service_is_a_protocol_error(connect: Connect) -> None:
     with socket.create_server(("127.0.0.1", 0)) as web:
 
         def greet() -> None:
@@ -327,20 +329,20 @@ def test_connect_to_a_port_of_another_service_is_named_as_that(connect: Connect)
         thread = threading.Thread(target=greet)
         thread.start()
         with pytest.raises(ProtocolError, match="another service's port"):
-            connect(f"127.0.0.1:{web.getsockname()[1]}", KEY, patience())
-        thread.join(PATIENCE_S)
+            connect(f"127.0.0.1:{web.getsockname()[1]}", KEY, long_deadline())
+        thread.join(TIMEOUT_S)
 
 
-# --- what strangers see -----------------------------------------------------------------------------------
+# --- unauthenticated peers
 
 
 def raw(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
-    return socket.create_connection((host, int(port)), timeout=PATIENCE_S)
+    return socket.create_connection((host, int(port)), timeout=TIMEOUT_S)
 
 
 def read_to_end(sock: socket.socket) -> bytes:
-    """Return all bytes until the peer ends the connection, in whichever way; fail when it does not."""
+    """Read until the peer closes or resets the connection; time out if it does not."""
     data = b""
     with contextlib.suppress(ConnectionError):
         while piece := sock.recv(65536):
@@ -348,15 +350,15 @@ def read_to_end(sock: socket.socket) -> bytes:
     return data
 
 
-def initiator(place: str, key: ClusterKey = KEY, *, is_old: bool = False) -> Handshake:
-    """Return the handshake of whoever dialled `place`."""
+def initiator(endpoint: str, key: ClusterKey = KEY, *, is_old: bool = False) -> Handshake:
+    """Return an initiator's handshake for a connection to `endpoint`."""
     nonce = secrets.token_bytes(NONCE_SIZE)
-    places = place, ""
-    return Handshake(Role.INITIATOR, key.handshake_key, key.cluster, nonce, places=places, is_old=is_old)
+    endpoints = endpoint, ""
+    return Handshake(Role.INITIATOR, key.handshake_key, key.cluster, nonce, endpoints=endpoints, is_old=is_old)
 
 
 def proved(sock: socket.socket, handshake: Handshake) -> bytes:
-    """Say hello and hear the answer; return the last word, with which the handshake is over."""
+    """Exchange hellos and return the initiator's proof without sending it."""
     sock.sendall(handshake.start())
     proof = b""
     while not handshake.is_done:
@@ -365,27 +367,27 @@ def proved(sock: socket.socket, handshake: Handshake) -> bytes:
 
 
 def authenticated_raw(address: str) -> socket.socket:
-    """Return a socket past the handshake, to misbehave with."""
+    """Return a raw socket that has completed the handshake."""
     sock = raw(address)
-    sock.sendall(proved(sock, initiator(place(sock))))
+    sock.sendall(proved(sock, initiator(endpoint(sock))))
     return sock
 
 
-def place(sock: socket.socket) -> str:
-    return place_text(sock.getpeername())
+def endpoint(sock: socket.socket) -> str:
+    return endpoint_text(sock.getpeername())
 
 
 def assert_unharmed(server: Server, connect: Connect) -> None:
-    """The server saw nothing of the stranger and serves others."""
+    """Assert that no request reached the handler and that the server still works."""
     assert server.service.seen == []
-    assert connect(server.address, KEY, patience()).call(Ping(), patience()) == Pong("n1", "test", "1")
+    assert connect(server.address, KEY, long_deadline()).call(Ping(), long_deadline()) == Pong("n1", "test", "1")
 
 
 def test_wrong_secret_is_explained_to_the_client_and_logged_by_the_server(
     server: Server, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     with pytest.raises(AuthenticationFailed, match="compare the secret file and the cluster name") as caught:
-        connect(server.address, OTHER_KEY, patience())
+        connect(server.address, OTHER_KEY, long_deadline())
     assert caught.value.details == {"address": server.address}
     wait_until(lambda: "connection_refused" in caplog.text)
     (record,) = [record for record in caplog.records if record.getMessage() == "connection_refused"]
@@ -406,8 +408,8 @@ def test_wrong_secret_is_explained_to_the_client_and_logged_by_the_server(
     ],
     ids=["a_frame", "many_frames", "http", "zeros", "old_hello_and_guessed_proof", "hello_and_guessed_proof"],
 )
-@dropping_strangers
-def test_stranger_never_reaches_a_handler(server: Server, connect: Connect, words: bytes) -> None:
+@short_handshake_timeout
+def test_unauthenticated_peer_never_reaches_a_handler(server: Server, connect: Connect, words: bytes) -> None:
     with raw(server.address) as sock:
         with contextlib.suppress(ConnectionError):
             sock.sendall(words)
@@ -427,16 +429,16 @@ def test_random_bytes_never_crash_or_hang_a_server(server: Server, connect: Conn
 
 
 @pytest.mark.parametrize("sent", [0, 1, HELLO_SIZE - 1, HELLO_SIZE], ids="after_{}_bytes".format)
-@dropping_strangers
-def test_silent_stranger_is_dropped_at_the_deadline(server: Server, connect: Connect, sent: int) -> None:
+@short_handshake_timeout
+def test_stalled_handshake_times_out(server: Server, connect: Connect, sent: int) -> None:
     with raw(server.address) as sock:
-        sock.sendall(initiator(place(sock), OTHER_KEY).start()[:sent])
+        sock.sendall(initiator(endpoint(sock), OTHER_KEY).start()[:sent])
         assert len(read_to_end(sock)) == (ANSWER_SIZE if sent == HELLO_SIZE else 0)
     assert_unharmed(server, connect)
 
 
-@dropping_strangers
-def test_dripping_stranger_is_dropped_although_it_keeps_sending(server: Server, connect: Connect) -> None:
+@short_handshake_timeout
+def test_slow_handshake_times_out_despite_progress(server: Server, connect: Connect) -> None:
     with raw(server.address) as sock:
         started = time.monotonic()
         sock.settimeout(0.1)
@@ -450,51 +452,51 @@ def test_dripping_stranger_is_dropped_although_it_keeps_sending(server: Server, 
                         break
                 except TimeoutError:
                     pass
-                assert time.monotonic() - started < PATIENCE_S
+                assert time.monotonic() - started < TIMEOUT_S
         assert 0 < dripped < HELLO_SIZE
     assert_unharmed(server, connect)
 
 
-@dropping_strangers
-def test_strangers_who_hold_connections_open_keep_nobody_out(server: Server, connect: Connect) -> None:
+@short_handshake_timeout
+def test_idle_unauthenticated_connections_do_not_lock_out_clients(server: Server, connect: Connect) -> None:
     with contextlib.ExitStack() as stack:
         held = [stack.enter_context(raw(server.address)) for _ in range(HANDSHAKES_MAX * 3)]
-        assert connect(server.address, KEY, patience()).call(Ping(), patience()) == Pong("n1", "test", "1")
+        assert connect(server.address, KEY, long_deadline()).call(Ping(), long_deadline()) == Pong("n1", "test", "1")
         for sock in held:
             assert read_to_end(sock) == b""
 
 
-def test_connections_beyond_the_cap_are_refused_and_the_others_live_on(server: Server, connect: Connect) -> None:
-    clients = [connect(server.address, KEY, patience()) for _ in range(CONNECTIONS_MAX)]
+def test_connection_limit_rejects_only_new_connections(server: Server, connect: Connect) -> None:
+    clients = [connect(server.address, KEY, long_deadline()) for _ in range(CONNECTIONS_MAX)]
     for client in clients:
-        client.call(Ping(), patience())
+        client.call(Ping(), long_deadline())
     with pytest.raises(DfsError):
-        connect(server.address, KEY, patience()).call(Ping(), patience())
+        connect(server.address, KEY, long_deadline()).call(Ping(), long_deadline())
     for client in clients:
-        assert client.call(Ping(), patience()) == Pong("n1", "test", "1")
+        assert client.call(Ping(), long_deadline()) == Pong("n1", "test", "1")
     clients[0].close()
     wait_until(lambda: can_call(server, connect))
 
 
 def can_call(server: Server, connect: Connect) -> bool:
     try:
-        return connect(server.address, KEY, patience()).call(Ping(), patience()) == Pong("n1", "test", "1")
+        return connect(server.address, KEY, long_deadline()).call(Ping(), long_deadline()) == Pong("n1", "test", "1")
     except DfsError:
         return False
 
 
-# --- what authenticated peers that break the format see ---------------------------------------------------
+# --- authenticated peers that send invalid frames
 
 
 def test_oversized_frame_is_refused_from_its_prefix(server: Server, connect: Connect) -> None:
     fields = struct.pack("<4sBBHQIIII", MAGIC, VERSION, 0, Stat.type_code, 1, 0, HEADER_SIZE_MAX + 1, 0, 0)
     with authenticated_raw(server.address) as sock:
         sock.sendall(fields + struct.pack("<I", crc32c(fields)))
-        read_to_end(sock)  # returns: the server did not wait for the announced bytes
+        read_to_end(sock)  # returns: the server did not wait for the declared bytes
     assert_unharmed(server, connect)
 
 
-def test_damaged_frame_ends_the_connection_and_reaches_nobody(server: Server, connect: Connect) -> None:
+def test_corrupt_frame_closes_the_connection(server: Server, connect: Connect) -> None:
     frame = encode_frame(Ping.type_code, encode(Ping()), request_id=1)
     for position in (0, 5, 8, 20, PREFIX_SIZE - 1, PREFIX_SIZE):
         damaged = bytearray(frame)
@@ -506,8 +508,8 @@ def test_damaged_frame_ends_the_connection_and_reaches_nobody(server: Server, co
 
 
 @pytest.mark.parametrize("payload_size", [0, 5, 200_000])
-def test_unknown_message_is_answered_unsupported_and_the_connection_goes_on(server: Server, payload_size: int) -> None:
-    """So a newer client can ask in another way, over the same connection."""
+def test_unknown_message_is_unsupported_and_the_connection_stays_open(server: Server, payload_size: int) -> None:
+    """A newer client can then fall back to an older request on the same connection."""
     newer = encode_frame(0x7FF0, b"\x91\x01", request_id=1, payload_size=payload_size) + bytes(payload_size)
     with authenticated_raw(server.address) as sock:
         sock.sendall(newer + encode_frame(Ping.type_code, encode(Ping()), request_id=2))
@@ -519,8 +521,8 @@ def test_unknown_message_is_answered_unsupported_and_the_connection_goes_on(serv
     assert server.service.seen == [Ping()]
 
 
-def test_the_first_release_means_the_same_by_an_error_in_the_protocol() -> None:
-    """So whoever falls back on older messages does so with its nodes, too."""
+def test_level_1_unknown_type_error_becomes_unsupported() -> None:
+    """Fallbacks to older requests then also work with feature level 1 nodes."""
     said = ErrorReply("protocol", "unknown message type 0x0218; the peer may be a newer version")
     assert isinstance(said.error(), Unsupported)
     assert "message type 0x0218" in said.error().message
@@ -533,19 +535,19 @@ def next_reply(sock: socket.socket) -> tuple[int, Message]:
     return head.request_id, decode(head.type_code, sock.recv(head.header_size, socket.MSG_WAITALL))
 
 
-def test_unknown_message_does_not_lift_the_limits_of_a_frame(server: Server, connect: Connect) -> None:
+def test_frame_limits_apply_to_unknown_messages(server: Server, connect: Connect) -> None:
     fields = struct.pack("<4sBBHQIIII", MAGIC, VERSION, 0, 0x7FF0, 1, 0, 0, PAYLOAD_SIZE_MAX + 1, 0)
     with authenticated_raw(server.address) as sock:
         sock.sendall(fields + struct.pack("<I", crc32c(fields)))
-        read_to_end(sock)  # returns: the server did not wait for the announced bytes
+        read_to_end(sock)  # returns: the server did not wait for the declared bytes
     assert_unharmed(server, connect)
 
 
 def test_frames_sent_with_the_proof_are_served(server: Server) -> None:
-    """The initiator knows after the acceptor's proof that it will be believed; it need not wait."""
+    """The initiator may send requests together with its proof, without another round trip."""
     sock = raw(server.address)
     with sock:
-        proof = proved(sock, initiator(place(sock)))
+        proof = proved(sock, initiator(endpoint(sock)))
         sock.sendall(proof + encode_frame(Ping.type_code, encode(Ping()), request_id=5))
         expected = encode_frame(Pong.type_code, encode(Pong("n1", "test", "1")), request_id=5)
         answer = sock.recv(len(expected), socket.MSG_WAITALL)

@@ -1,6 +1,6 @@
-"""Who begins a connection how: nobody can pass a handshake on, and an upgrade under way refuses nobody.
+"""Tests that handshakes cannot be relayed, and that both hello formats work during a rolling upgrade.
 
-The programs of commit a39331f, which know only the old hello, run from the git history, in processes of their own.
+The feature level 1 code, which knows only the old hello, is extracted from the git history and run in subprocesses.
 """
 
 from __future__ import annotations
@@ -34,31 +34,31 @@ from dfs.net.messages import Message, Ping, Pong
 ROOT = Path(__file__).parent.parent.parent
 OLD_COMMIT = "a39331f"
 SECRET = b"s" * 32
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 Ask = Callable[[str, ClusterKey], Message]
 Serve = Callable[[ClusterKey], AbstractContextManager[str]]
 
 
 def new_key() -> ClusterKey:
-    """Return the key as another process would have it: what one learns about hellos the other does not know."""
+    """Return a key with its own `Hellos` state, as a separate process would have."""
     return ClusterKey.from_secret(SECRET, "demo")
 
 
-def patience() -> Deadline:
-    return Deadline.after(PATIENCE_S)
+def long_deadline() -> Deadline:
+    return Deadline.after(TIMEOUT_S)
 
 
 def ask_blocking(address: str, key: ClusterKey) -> Message:
-    with Channel.connect(address, key, patience()) as channel:
-        return channel.call(Ping(), patience())
+    with Channel.connect(address, key, long_deadline()) as channel:
+        return channel.call(Ping(), long_deadline())
 
 
 def ask_aio(address: str, key: ClusterKey) -> Message:
     async def work() -> Message:
-        channel = await AioChannel.connect(address, key, patience())
+        channel = await AioChannel.connect(address, key, long_deadline())
         try:
-            return await channel.call(Ping(), patience())
+            return await channel.call(Ping(), long_deadline())
         finally:
             await channel.close()
 
@@ -67,8 +67,8 @@ def ask_aio(address: str, key: ClusterKey) -> Message:
 
 def answer_all(channel: Channel) -> None:
     while True:
-        request = channel.receive_request(patience())
-        channel.send(Pong("n1", "new", "1"), patience(), request_id=request.request_id)
+        request = channel.receive_request(long_deadline())
+        channel.send(Pong("n1", "new", "1"), long_deadline(), request_id=request.request_id)
 
 
 @contextmanager
@@ -80,7 +80,7 @@ def serving_blocking(key: ClusterKey, listener: Listener | None = None) -> Itera
         yield listener.address
     finally:
         stop.set()
-        thread.join(PATIENCE_S)
+        thread.join(TIMEOUT_S)
 
 
 @contextmanager
@@ -92,13 +92,13 @@ def serving_aio(key: ClusterKey) -> Iterator[str]:
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     starting = AioServer.start("127.0.0.1:0", key, answer, allowed=frozenset({Ping}))
-    server = asyncio.run_coroutine_threadsafe(starting, loop).result(PATIENCE_S)
+    server = asyncio.run_coroutine_threadsafe(starting, loop).result(TIMEOUT_S)
     try:
         yield server.address
     finally:
-        asyncio.run_coroutine_threadsafe(server.close(), loop).result(PATIENCE_S)
+        asyncio.run_coroutine_threadsafe(server.close(), loop).result(TIMEOUT_S)
         loop.call_soon_threadsafe(loop.stop)
-        thread.join(PATIENCE_S)
+        thread.join(TIMEOUT_S)
         loop.close()
 
 
@@ -114,10 +114,10 @@ def serving(request: pytest.FixtureRequest) -> Serve:
     return made
 
 
-class PassingOn:
-    """Somebody who sits on the port or door of a stopped daemon, and passes all he hears on to another one.
+class Relay:
+    """A proxy that listens on the address of a stopped daemon and relays traffic to another daemon.
 
-    `plays_old`: he closes the connection of who says the new hello, as an old program does.
+    With `plays_old`, it closes connections that start with the new hello, as an old node does.
     """
 
     def __init__(self, listening: socket.socket, family: socket.AddressFamily, name: Any, plays_old: bool) -> None:
@@ -141,10 +141,10 @@ class PassingOn:
                 far.connect(self._target[1])
                 self._sockets += [near, far]
                 for source, sink in ((near, far), (far, near)):
-                    self._threads.append(threading.Thread(target=self._pass_on, args=(source, sink)))
+                    self._threads.append(threading.Thread(target=self._forward, args=(source, sink)))
                     self._threads[-1].start()
 
-    def _pass_on(self, source: socket.socket, sink: socket.socket) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
                 sink.sendall(data)
@@ -158,88 +158,88 @@ class PassingOn:
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
-            thread.join(PATIENCE_S)
+            thread.join(TIMEOUT_S)
         for sock in self._sockets:
             sock.close()
 
 
 @contextmanager
-def passing_on(address: str, *, plays_old: bool = False) -> Iterator[tuple[str, PassingOn]]:
+def relaying(address: str, *, plays_old: bool = False) -> Iterator[tuple[str, Relay]]:
     host, _, port = address.rpartition(":")
     listening = socket.create_server(("127.0.0.1", 0))
-    sitting = PassingOn(listening, socket.AF_INET, (host, int(port)), plays_old)
+    relay = Relay(listening, socket.AF_INET, (host, int(port)), plays_old)
     try:
-        yield f"127.0.0.1:{listening.getsockname()[1]}", sitting
+        yield f"127.0.0.1:{listening.getsockname()[1]}", relay
     finally:
-        sitting.close()
+        relay.close()
 
 
-# --- nobody passes a handshake on ----------------------------------------------------------------------------------
+# --- relayed handshakes
 
 
-def test_whoever_sits_on_the_port_of_a_stopped_daemon_cannot_pass_its_peers_on(serving: Serve, ask: Ask) -> None:
-    with serving(new_key()) as address, passing_on(address) as (stopped, sitting):
-        with pytest.raises(ConnectionFailed, match="not the one at the address that was dialled") as caught:
+def test_handshake_relayed_from_a_port_is_rejected(serving: Serve, ask: Ask) -> None:
+    with serving(new_key()) as address, relaying(address) as (stopped, relay):
+        with pytest.raises(ConnectionFailed, match="not the one at the dialled address") as caught:
             ask(stopped, new_key())
         assert caught.value.details == {"address": stopped}
-        assert sitting.connection_count == 1
+        assert relay.connection_count == 1
         assert ask(address, new_key()) == Pong("n1", "new", "1")
 
 
-def test_whoever_sits_on_the_door_of_a_stopped_server_cannot_pass_its_peers_on() -> None:
+def test_handshake_relayed_from_a_local_socket_is_rejected() -> None:
     running, stopped = new_server_id(), new_server_id()
     with serving_blocking(new_key(), LocalListener.open(running)):
         listening = socket.socket(socket.AF_UNIX)
         listening.bind(_name(stopped))
         listening.listen()
-        sitting = PassingOn(listening, socket.AF_UNIX, _name(running), False)
+        relay = Relay(listening, socket.AF_UNIX, _name(running), False)
         try:
-            with pytest.raises(ConnectionFailed, match="not the one at the address that was dialled"):
-                LocalChannel.enter(stopped, new_key(), patience())
-            with LocalChannel.enter(running, new_key(), patience()) as channel:
-                assert channel.call(Ping(), patience()) == Pong("n1", "new", "1")
+            with pytest.raises(ConnectionFailed, match="not the one at the dialled address"):
+                LocalChannel.enter(stopped, new_key(), long_deadline())
+            with LocalChannel.enter(running, new_key(), long_deadline()) as channel:
+                assert channel.call(Ping(), long_deadline()) == Pong("n1", "new", "1")
         finally:
-            sitting.close()
+            relay.close()
 
 
-def test_playing_an_old_program_is_of_no_use_once_the_upgrade_is_finished(serving: Serve, ask: Ask) -> None:
+def test_downgrade_to_the_old_hello_fails_after_the_upgrade(serving: Serve, ask: Ask) -> None:
     served, fresh, knowing = new_key(), new_key(), new_key()
     served.hellos.is_upgraded = lambda: True
-    with serving(served) as address, passing_on(address, plays_old=True) as (stopped, sitting):
-        with pytest.raises(VersionMismatch, match="upgrade"):  # a process that has spoken with nobody yet tries it
+    with serving(served) as address, relaying(address, plays_old=True) as (stopped, relay):
+        with pytest.raises(VersionMismatch, match="upgrade"):  # a new process still tries the old hello
             ask(stopped, fresh)
         ask(address, knowing)
-        count = sitting.connection_count
+        count = relay.connection_count
         with pytest.raises(ConnectionFailed, match="closed the connection during the handshake"):
-            ask(stopped, knowing)  # and one that has does not
-        assert sitting.connection_count == count + 1
+            ask(stopped, knowing)  # a process that has reached a master does not
+        assert relay.connection_count == count + 1
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.1"])
-def test_a_daemon_may_be_dialled_by_any_name_that_leads_to_it(serving: Serve, ask: Ask, host: str) -> None:
+def test_daemon_can_be_dialled_by_any_alias(serving: Serve, ask: Ask, host: str) -> None:
     with serving(new_key()) as address:
         assert ask(f"{host}:{address.rpartition(':')[2]}", new_key()) == Pong("n1", "new", "1")
 
 
-def test_a_port_on_all_addresses_is_reached_by_each() -> None:
+def test_wildcard_listener_is_reachable_at_every_address() -> None:
     listener = Listener.bind("[::]:0") if socket.has_dualstack_ipv6() else Listener.bind("0.0.0.0:0")
     with serving_blocking(new_key(), listener):
         for host in ("127.0.0.1", "127.0.0.2", *(["[::1]"] if socket.has_dualstack_ipv6() else [])):
             assert ask_blocking(f"{host}:{split_address(listener.address)[1]}", new_key()) == Pong("n1", "new", "1")
 
 
-# --- an upgrade under way --------------------------------------------------------------------------------------------
+# --- rolling upgrade
 
 
 @pytest.fixture(scope="module")
 def old_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder with the package of the old commit."""
+    """Return a directory that contains the feature level 1 package."""
     archive = subprocess.run(["git", "archive", OLD_COMMIT, "dfs"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"commit {OLD_COMMIT} is not in this clone (a shallow one?)")
-    folder = tmp_path_factory.mktemp("old")
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    return folder
+    directory = tmp_path_factory.mktemp("old")
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    return directory
 
 
 BEGINNING = """
@@ -284,11 +284,11 @@ stop.set()
 """
 
 
-def start_old(folder: Path, script: str, *arguments: str) -> subprocess.Popen[str]:
+def start_old(directory: Path, script: str, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-c", BEGINNING + script, *arguments],
-        env={**os.environ, "PYTHONPATH": str(folder)},
-        cwd=folder,
+        env={**os.environ, "PYTHONPATH": str(directory)},
+        cwd=directory,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -299,48 +299,46 @@ def start_old(folder: Path, script: str, *arguments: str) -> subprocess.Popen[st
 def test_old_clients_are_served_until_the_upgrade_is_finished(serving: Serve, old_program: Path) -> None:
     key = new_key()
     with serving(key) as address:
-        output, errors = start_old(old_program, OLD_CLIENT, address).communicate(timeout=PATIENCE_S)
+        output, errors = start_old(old_program, OLD_CLIENT, address).communicate(timeout=TIMEOUT_S)
         assert output.split() == ["new", "new"], errors
         key.hellos.is_upgraded = lambda: True
-        _, errors = start_old(old_program, OLD_CLIENT, address).communicate(timeout=PATIENCE_S)
+        _, errors = start_old(old_program, OLD_CLIENT, address).communicate(timeout=TIMEOUT_S)
         assert "the peer speaks wire versions 2 to 2, this node 1 to 1; upgrade the older one" in errors
 
 
 @pytest.fixture(scope="module")
 def old_servers(old_program: Path) -> Iterator[list[str]]:
-    """Yield the addresses of old servers, one of each driver."""
+    """Yield the addresses of two old servers, one for each transport."""
     with start_old(old_program, OLD_SERVERS) as process:
         assert process.stdout is not None
         yield process.stdout.readline().split()
-        process.communicate(timeout=PATIENCE_S)
+        process.communicate(timeout=TIMEOUT_S)
 
 
 @pytest.mark.parametrize("driver", [0, 1], ids=["to_old_blocking", "to_old_aio"])
-def test_old_daemons_are_spoken_with_at_the_cost_of_one_connection_now_and_then(
-    old_servers: list[str], driver: int, ask: Ask
-) -> None:
+def test_fallback_to_the_old_hello_costs_one_extra_connection(old_servers: list[str], driver: int, ask: Ask) -> None:
     key = new_key()
-    with passing_on(old_servers[driver]) as (address, counting):  # an old program does not notice
+    with relaying(old_servers[driver]) as (address, counting):  # the old handshake does not detect the proxy
         for calls in (1, 2, 3):
             assert ask(address, key) == Pong("n1", "old", "1")
             assert counting.connection_count == calls + 1
 
 
-def test_a_daemon_that_is_rolled_back_is_spoken_with_by_who_knew_the_new_one(old_servers: list[str], ask: Ask) -> None:
+def test_rolled_back_daemon_is_still_reachable(old_servers: list[str], ask: Ask) -> None:
     key = new_key()
     with serving_blocking(new_key()) as address:
         assert ask(address, key) == Pong("n1", "new", "1")
         port = int(address.rpartition(":")[2])
     host, _, old_port = old_servers[0].rpartition(":")
     listening = socket.create_server(("127.0.0.1", port))
-    rolled_back = PassingOn(listening, socket.AF_INET, (host, int(old_port)), False)
+    rolled_back = Relay(listening, socket.AF_INET, (host, int(old_port)), False)
     try:
         assert ask(address, key) == Pong("n1", "old", "1")
     finally:
         rolled_back.close()
 
 
-def test_old_daemons_are_refused_by_who_knows_that_the_upgrade_is_finished(old_servers: list[str], ask: Ask) -> None:
+def test_old_daemons_are_rejected_after_the_upgrade(old_servers: list[str], ask: Ask) -> None:
     served, key = new_key(), new_key()
     served.hellos.is_upgraded = lambda: True
     with serving_blocking(served) as address:

@@ -1,4 +1,4 @@
-"""Are metrics right, all documented, and can nobody at their port hurt the daemon?"""
+"""Tests for metric values, their documentation and the limits of the metrics port."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def master_page(trio: MasterTrio, name: str) -> Samples:
     return samples(page_of(metrics.families)())
 
 
-# --- what is counted ----------------------------------------------------------------------------------
+# --- counters and histograms
 
 
 def test_times_fall_into_the_buckets_that_hold_them() -> None:
@@ -77,7 +77,7 @@ def test_times_fall_into_the_buckets_that_hold_them() -> None:
     assert snapshot.sum_s == pytest.approx(99.0035)
 
 
-def test_labels_are_bounded_whatever_is_counted() -> None:
+def test_label_cardinality_is_bounded() -> None:
     totals, by_label = Totals(), TimesByLabel()
     for number in range(2 * LABELS_MAX):
         totals.add(f"code{number}", 2)
@@ -87,7 +87,7 @@ def test_labels_are_bounded_whatever_is_counted() -> None:
     assert by_label.snapshots()[OTHER].counts[-1] == LABELS_MAX
 
 
-def test_nothing_is_lost_when_many_threads_count() -> None:
+def test_concurrent_updates_are_not_lost() -> None:
     times, totals = Times(), Totals()
 
     def work() -> None:
@@ -137,7 +137,7 @@ def test_the_leader_shows_files_durability_servers_and_times() -> None:
     asyncio.run(test())
 
 
-def test_chunks_are_told_by_live_replicas() -> None:
+def test_chunks_are_counted_by_live_replicas() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         for number in range(1, 6):
@@ -151,7 +151,7 @@ def test_chunks_are_told_by_live_replicas() -> None:
     asyncio.run(test())
 
 
-def test_time_to_safe_is_absent_while_it_cannot_be_told() -> None:
+def test_time_to_safe_is_omitted_while_unknown() -> None:
     busy = HealingStatus((1, 2, 3), 600, 4, 1, copying_count=5, copied_count=7, rate=100, eta_s=6.0, is_surveyed=True)
     page = samples(page_of(lambda: healing_families(busy))())
     assert [page[f"dfs_repair_waiting_chunks{{replicas={count}}}"] for count in ("0", "1", "2+")] == [1, 2, 3]
@@ -159,7 +159,7 @@ def test_time_to_safe_is_absent_while_it_cannot_be_told() -> None:
     assert "dfs_time_to_safe_seconds" not in page
 
 
-def test_a_follower_says_nothing_of_what_only_the_leader_hears() -> None:
+def test_follower_omits_leader_only_metrics() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         await PretendServer(trio, 1).join()
@@ -171,12 +171,12 @@ def test_a_follower_says_nothing_of_what_only_the_leader_hears() -> None:
     asyncio.run(test())
 
 
-def test_the_lag_of_a_loop_that_stands_still_is_seen() -> None:
+def test_event_loop_lag_is_measured() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         watch = asyncio.create_task(trio.leader.meter.watch_loop())
         await asyncio.sleep(0)
-        time.sleep(0.3)  # noqa: ASYNC251 - the fault that is to be seen
+        time.sleep(0.3)  # noqa: ASYNC251 - blocks the loop on purpose
         while not trio.leader.meter.loop_lag.snapshot().counts[-1]:  # noqa: ASYNC110 - a histogram sets no event
             await asyncio.sleep(0.01)
         watch.cancel()
@@ -198,7 +198,7 @@ def chunk_metrics() -> tuple[ChunkMetrics, ChunkService, LeaderConnection]:
     return metrics, service, leader
 
 
-def test_a_chunk_server_shows_its_work_and_what_its_last_heartbeat_told() -> None:
+def test_chunk_server_reports_its_io_and_last_heartbeat() -> None:
     metrics, service, leader = chunk_metrics()
     before = samples(page_of(metrics.families)())
     assert "dfs_chunk_heartbeat_age_seconds" not in before
@@ -225,7 +225,7 @@ def test_a_chunk_server_shows_its_work_and_what_its_last_heartbeat_told() -> Non
     assert page["process_open_fds"] > 0
 
 
-def test_errors_that_nobody_expected_are_counted_by_event_on_every_node() -> None:
+def test_unexpected_errors_are_counted_by_event() -> None:
     before = unexpected().get("scrub_failed", 0)
     try:
         raise ZeroDivisionError
@@ -235,8 +235,8 @@ def test_errors_that_nobody_expected_are_counted_by_event_on_every_node() -> Non
     assert page["dfs_unexpected_errors_total{event=scrub_failed}"] == before + 1
 
 
-def test_every_root_of_a_thread_or_task_counts_what_it_did_not_expect() -> None:
-    """A broad `except` logs with `exception`, which counts, or hands the error on."""
+def test_every_catch_all_handler_counts_the_error() -> None:
+    """Every `except Exception` in the chunk server calls `log.exception`, which increments the counter."""
     roots, silent = 0, []
     for path in sorted((ROOT / "dfs" / "chunk").rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
@@ -249,11 +249,11 @@ def test_every_root_of_a_thread_or_task_counts_what_it_did_not_expect() -> None:
     assert roots >= 7, "the threads of a chunk server"
 
 
-# --- the document -------------------------------------------------------------------------------------
+# --- documentation
 
 
 def all_names() -> set[str]:
-    """Return the names of all families that masters and chunk servers show."""
+    """Return the names of all metric families of masters and chunk servers."""
     names: set[str] = set()
 
     async def collect() -> None:
@@ -270,7 +270,7 @@ def all_names() -> set[str]:
     return names | {family.name for family in metrics.families()}
 
 
-OF_THE_LOG = {  # an in-memory log has none
+OF_THE_LOG = {  # absent with the in-memory Raft log
     "dfs_master_checkpoint_age_seconds",
     "dfs_master_checkpoint_size_bytes",
     "dfs_master_checkpoint_index",
@@ -283,7 +283,7 @@ def test_every_metric_is_documented_and_every_documented_one_exists() -> None:
     assert documented == all_names() | OF_THE_LOG
 
 
-def test_alert_rules_ask_for_metrics_that_exist() -> None:
+def test_alert_rules_use_existing_metrics() -> None:
     text = (ROOT / "deploy" / "alert-rules.yml").read_text(encoding="utf-8")
     used = set(re.findall(r"\b(dfs_\w+)", "\n".join(re.findall(r"^\s+expr: (.*)$", text, re.MULTILINE))))
     assert len(used) > 10
@@ -309,7 +309,7 @@ def ask(port: MetricsPort, request: bytes) -> bytes:
         try:
             while piece := connection.recv(65536):
                 answer += piece
-        except ConnectionResetError:  # it did not read all of what was sent
+        except ConnectionResetError:  # the server closed without reading the whole request
             pass
         return answer
 
@@ -341,7 +341,7 @@ def test_head_gives_no_body(port: MetricsPort) -> None:
     assert b"Content-Length: 4\r\n" in answer
 
 
-def test_silent_connections_do_not_keep_others_out(port: MetricsPort) -> None:
+def test_idle_connections_do_not_lock_out_others(port: MetricsPort) -> None:
     host, _, number = port.address.rpartition(":")
     of_others = set(threading.enumerate())
     with ExitStack() as stack:
@@ -352,7 +352,7 @@ def test_silent_connections_do_not_keep_others_out(port: MetricsPort) -> None:
         assert names.count("dfs metrics reader") <= CONNECTIONS_MAX
 
 
-def test_a_flood_makes_one_page_a_second() -> None:
+def test_page_is_rendered_at_most_once_per_second() -> None:
     made: list[float] = []
 
     def make_page() -> bytes:
@@ -362,7 +362,7 @@ def test_a_flood_makes_one_page_a_second() -> None:
     begun_s = time.monotonic()
     with (
         closing(MetricsPort("127.0.0.1:0", make_page)) as port,
-        ThreadPoolExecutor(CONNECTIONS_MAX // 2) as executor,  # more could let go of each other on a busy machine
+        ThreadPoolExecutor(CONNECTIONS_MAX // 2) as executor,  # more could evict each other under load
     ):
         answers = [*executor.map(lambda _: ask(port, b"GET /metrics HTTP/1.1\r\n\r\n"), range(40))]
     took_s = time.monotonic() - begun_s
@@ -370,17 +370,17 @@ def test_a_flood_makes_one_page_a_second() -> None:
     assert len(made) <= took_s + 1
 
 
-def test_a_page_that_cannot_be_made_costs_nothing_but_that_page(caplog: pytest.LogCaptureFixture) -> None:
+def test_rendering_error_fails_only_that_request(caplog: pytest.LogCaptureFixture) -> None:
     def broken() -> bytes:
         raise ZeroDivisionError
 
     with closing(MetricsPort("127.0.0.1:0", broken)) as port:
         assert ask(port, b"GET /metrics HTTP/1.1\r\n\r\n") == b""
         assert ask(port, b"GET / HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 404")
-        wait_until(lambda: "metrics_failed" in caplog.text, 20, "it is told")  # behind the end of the connection
+        wait_until(lambda: "metrics_failed" in caplog.text, 20, "the error is logged")  # after the connection closes
 
 
-def test_a_reader_without_a_thread_costs_the_others_nothing(
+def test_thread_start_failure_fails_only_that_request(
     port: MetricsPort, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     start = threading.Thread.start
@@ -397,7 +397,7 @@ def test_a_reader_without_a_thread_costs_the_others_nothing(
     assert "metrics_reader_failed" in caplog.text
 
 
-def test_a_port_that_is_taken_stops_no_daemon_and_opens_when_it_is_free(caplog: pytest.LogCaptureFixture) -> None:
+def test_busy_port_is_not_fatal_and_opens_when_free(caplog: pytest.LogCaptureFixture) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         late = open_metrics_port(f"127.0.0.1:{taken.getsockname()[1]}", lambda: b"x 2\n")
         assert late is not None
@@ -408,7 +408,7 @@ def test_a_port_that_is_taken_stops_no_daemon_and_opens_when_it_is_free(caplog: 
     assert open_metrics_port("nonsense", lambda: b"") is None
 
 
-# --- the key ------------------------------------------------------------------------------------------
+# --- configuration
 
 INI = """
 [cluster]
@@ -443,11 +443,11 @@ def test_metrics_are_off_unless_an_address_is_given() -> None:
     ("master", "chunk", "complaint"),
     [
         ("metrics_address = 9401", "", r"cluster\.ini: \[master:m1\] metrics_address: .* is not an address"),
-        ("", "metrics_address = 0.0.0.0:9421", r"\[chunk:c1\] metrics_address: .*cannot be connected to by others"),
+        ("", "metrics_address = 0.0.0.0:9421", r"\[chunk:c1\] metrics_address: .*is a wildcard address"),
         ("", "metrics_address = 10.0.0.1:7401", r"metrics_address: .*taken by \[master:m1\] address"),
         ("metrics_adress = 10.0.0.1:1", "", r"unknown key 'metrics_adress'; did you mean 'metrics_address'"),
     ],
 )
-def test_a_wrong_metrics_address_is_named_with_its_section_and_key(master: str, chunk: str, complaint: str) -> None:
+def test_invalid_metrics_address_error_names_section_and_key(master: str, chunk: str, complaint: str) -> None:
     with pytest.raises(ConfigError, match=complaint):
         parse_config(INI.format(master=master, chunk=chunk), Path("/x/cluster.ini"))

@@ -1,6 +1,6 @@
-"""Every message of the system, typed: what may be said, by whom, and in which words.
+"""All messages of the wire protocol.
 
-Importing this registers all of them. Modules that use many say `from dfs.net import messages as m`.
+Importing this package registers them. Modules that use many of them write `from dfs.net import messages as m`.
 """
 
 from dfs.net.messages.base import *

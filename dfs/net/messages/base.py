@@ -1,7 +1,7 @@
-"""What every message is: its number, its header, and how both go over the wire.
+"""The message base classes, the registry of type codes, and header encoding.
 
-A header is a msgpack array of the fields in order (msgspec, array-like). New fields go to the end with a default, so
-that neighbouring versions understand each other.
+A header is a msgpack array of the message's fields in order. A new field is added at the end with a default, so that
+adjacent releases remain compatible.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from dfs.net.parts import CallId
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
-    """Base of all messages. `type_code` is the number in the frame."""
+    """Base class of all messages. `type_code` is the message type in the frame prefix."""
 
     type_code: ClassVar[int] = 0
 
 
 class Mutation(Message, frozen=True, array_like=True):
-    """Base of the client's replicated calls: applied exactly once for each `call`."""
+    """Base class of replicated client calls. Each `call` is applied exactly once."""
 
     call: CallId
 
 
 MessageT = TypeVar("MessageT", bound=type[Message])
-RETIRED: dict[int, str] = {  # what earlier releases say under these numbers; they are answered `unsupported`
+RETIRED: dict[int, str] = {  # type codes used by earlier releases; the reply is `unsupported`
     0x0430: "LendMemory",
     0x0431: "LendMemoryReply",
     0x0432: "WriteLent",
@@ -36,20 +36,20 @@ RETIRED: dict[int, str] = {  # what earlier releases say under these numbers; th
     0x0458: "OpenRecord",
     0x0459: "OpenRecordReply",
 }
-_SAID_BY_FIRST_RELEASE: Final = re.compile("unknown message type (0x[0-9a-f]{4});")  # as an error in the protocol
+_LEVEL_1_UNKNOWN_TYPE: Final = re.compile("unknown message type (0x[0-9a-f]{4});")  # the text of a ProtocolError
 _TYPES: dict[int, type[Message]] = {}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {}
 _ENCODER = msgspec.msgpack.Encoder()
 
 
 def message(code: int) -> Any:
-    """Register a message class under its wire number (class decorator)."""
+    """Return a class decorator that registers a message under its type code."""
 
     def register(cls: MessageT) -> MessageT:
         if code in RETIRED:
-            raise ValueError(f"message number {code:#06x} was that of {RETIRED[code]}; it is never used again")
+            raise ValueError(f"message type {code:#06x} belonged to {RETIRED[code]} and must not be reused")
         if code in _TYPES:
-            raise ValueError(f"message number {code:#06x} is taken by {_TYPES[code].__name__}")
+            raise ValueError(f"message type {code:#06x} is already used by {_TYPES[code].__name__}")
         cls.type_code = code
         _TYPES[code] = cls
         return cls
@@ -58,15 +58,15 @@ def message(code: int) -> Any:
 
 
 def encode(message: Message) -> bytes:
-    """Return the header bytes of a message; raise `InvalidArgument` for a number that no field can have."""
+    """Return the encoded header of a message; raise `InvalidArgument` if an integer does not fit in 64 bits."""
     try:
         return _ENCODER.encode(message)
     except OverflowError:
-        raise InvalidArgument("a number is larger than any that dfs keeps") from None
+        raise InvalidArgument("a number is out of range: it does not fit in 64 bits") from None
 
 
 def decode(type_code: int, header: bytes | bytearray | memoryview) -> Message:
-    """Return the message of a received header; raise `ProtocolError` when type or content is not one of ours."""
+    """Decode a received header; raise `ProtocolError` if the type is unknown or the header is malformed."""
     decoder = _DECODERS.get(type_code)
     if decoder is None:
         cls = _TYPES.get(type_code)
@@ -81,20 +81,23 @@ def decode(type_code: int, header: bytes | bytearray | memoryview) -> Message:
 
 
 def is_known(type_code: int) -> bool:
-    """Whether no newer program is needed for this number: this one has its message, or it is 0, that of none."""
+    """Return whether this release knows a type code. The code 0 is invalid in every release, and counts as known."""
     return type_code in _TYPES or type_code == Message.type_code
 
 
 def unknown(type_code: int) -> Unsupported:
-    """Return the answer to a message that this program does not have. The connection goes on: whoever is newer asks in
-    another way, and can tell an older node from one that is in trouble."""
+    """Return the error for a request of an unknown type.
+
+    The connection stays open, so a newer client can fall back to an older request and can distinguish an older node
+    from a failed one.
+    """
     return Unsupported(
-        f"the node that was asked does not know message type {type_code:#06x}: it runs another release; upgrade the "
-        "older one (`dfs doctor` names it)"
+        f"the node does not support message type {type_code:#06x} because it runs a different release; upgrade the "
+        "older side (`dfs doctor` identifies it)"
     )
 
 
-def unknown_to_first_release(code: str, text: str) -> Unsupported | None:
-    """Return what a node of the first release means by an error: None, unless it does not have the message."""
-    said = _SAID_BY_FIRST_RELEASE.match(text) if code == ProtocolError.code else None
-    return unknown(int(said[1], 16)) if said else None
+def unsupported_from_level_1(code: str, text: str) -> Unsupported | None:
+    """Convert a feature level 1 node's "unknown message type" error to `Unsupported`; return None for other errors."""
+    match = _LEVEL_1_UNKNOWN_TYPE.match(text) if code == ProtocolError.code else None
+    return unknown(int(match[1], 16)) if match else None

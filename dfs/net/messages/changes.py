@@ -1,4 +1,4 @@
-"""Between those who keep names and attributes, as a mounted folder does, and the leader: what others have changed."""
+"""The change feed, which a caching client such as a mount polls to invalidate its metadata cache."""
 
 from __future__ import annotations
 
@@ -6,27 +6,29 @@ from dfs.ids import SessionId
 from dfs.net.messages.base import Message, message
 
 __all__ = ["FOLLOW_WAIT_MAX_MS", "FollowChanges", "FollowChangesReply"]
-FOLLOW_WAIT_MAX_MS = 1000  # a leader that says nothing for longer may have been cut off
+FOLLOW_WAIT_MAX_MS = 1000  # if the leader takes longer to reply, it may be partitioned
 
 
 @message(0x01A0)
 class FollowChanges(Message, frozen=True, array_like=True):
-    """Ask what other sessions changed after the change number `after`; wait for one, but not longer than `wait_ms`.
+    """Long-poll for changes that other sessions made after change number `after`, waiting at most `wait_ms`.
 
-    `feed` is that of the last reply, 0 at first: numbers of one feed mean nothing in another one.
+    `feed` is the value from the previous reply, or 0 in the first request. Change numbers are valid only within one
+    feed.
     """
 
     feed: int
     after: int
-    session: SessionId  # whose changes are not told
+    session: SessionId  # changes made by this session are omitted
     wait_ms: int
 
 
 @message(0x01A1)
 class FollowChangesReply(Message, frozen=True, array_like=True):
-    """All changes up to number `last`, as paths without symbolic links: what is there, its directory, or both changed.
+    """All changes up to number `last`.
 
-    A path may be told often. `is_gap`: there were others, of which nothing is known any more.
+    Each path is free of symbolic links and means that the entry, its parent directory or both changed. A path may be
+    repeated. `is_gap` means that some changes are missing, so the client must invalidate its whole cache.
     """
 
     feed: int

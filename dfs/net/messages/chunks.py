@@ -1,6 +1,6 @@
-"""What is said to a chunk server about chunks: writing along a chain, reading and verifying.
+"""Requests to a chunk server: chain writes, reads and replica verification.
 
-Sizes are bytes.
+Sizes are in bytes.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import ReplicaReport
 
-STORE_SIZE_MAX: Final = 256 * 1024  # bytes of a chunk that goes in one StoreChunk; a larger one gains nothing by it
-ABOUT_THE_CHUNK: Final = (  # refusals of a chunk that are no server's fault: another one would say the same
+STORE_SIZE_MAX: Final = 256 * 1024  # the largest chunk in one StoreChunk; larger chunks are no faster that way
+ABOUT_THE_CHUNK: Final = (  # errors caused by the request, which every server would return
     ChunkExists,
     TokenExpired,
     TokenInvalid,
@@ -24,9 +24,10 @@ ABOUT_THE_CHUNK: Final = (  # refusals of a chunk that are no server's fault: an
 
 @message(0x0400)
 class WriteChunk(Message, frozen=True, array_like=True):
-    """Open a new chunk here and forward it along `chain` (addresses of the servers after this one).
+    """Start writing a new chunk, and forward it along `chain`, the addresses of the downstream servers.
 
-    Followed by `WriteData` frames and one `FinishChunk`; the receiver says nothing until then, or an ErrorReply.
+    `WriteData` frames and one `FinishChunk` follow. The server replies only after `FinishChunk`, or with an ErrorReply
+    when it fails.
     """
 
     handle: ChunkHandle
@@ -36,13 +37,15 @@ class WriteChunk(Message, frozen=True, array_like=True):
 
 @message(0x0401)
 class WriteData(Message, frozen=True, array_like=True):
-    """The next bytes of the chunk; they are the frame's payload: whole blocks, only the last may be short."""
+    """The next data of the chunk, in the payload. It consists of whole blocks; only the chunk's last may be short."""
 
-    checksums: bytes  # list as in dfs.checksum
+    checksums: bytes  # a checksum list (dfs.checksum)
 
 
 @message(0x0402)
 class FinishChunk(Message, frozen=True, array_like=True):
+    """End the chunk. `length` and `crc` cover all its data. Reply: WriteChunkReply."""
+
     length: int
     crc: int
 
@@ -56,9 +59,10 @@ class WriteChunkReply(Message, frozen=True, array_like=True):
 
 @message(0x0404)
 class ReadChunk(Message, frozen=True, array_like=True):
-    """Read whole blocks: `offset` is block-aligned; `length` is too, or ends at the chunk's end.
+    """Read whole blocks. `offset` is block-aligned; the range ends on a block boundary or at the end of the chunk.
 
-    `is_copy`: another chunk server asks, to make a replica; nobody waits for these bytes."""
+    `is_copy` marks a background read by another chunk server that is creating a replica.
+    """
 
     handle: ChunkHandle
     token: bytes
@@ -69,9 +73,10 @@ class ReadChunk(Message, frozen=True, array_like=True):
 
 @message(0x0405)
 class ReadChunkReply(Message, frozen=True, array_like=True):
-    """The bytes are the frame's payload, unverified: the reader verifies them against `checksums`.
+    """The data is in the payload. The server does not verify it; the reader checks it against `checksums`.
 
-    `chunk_length` and `chunk_crc` are of the whole replica: the reader compares them with the chunk map's."""
+    `chunk_length` and `chunk_crc` describe the whole replica. The reader compares them with the chunk map.
+    """
 
     chunk_length: int
     checksums: bytes
@@ -80,9 +85,10 @@ class ReadChunkReply(Message, frozen=True, array_like=True):
 
 @message(0x0406)
 class VerifyReplica(Message, frozen=True, array_like=True):
-    """A reader found a mismatch: check this replica. A bad one is quarantined and reported.
+    """Verify a replica's checksums, for example after a reader found a mismatch. Reply: VerifyReplicaReply.
 
-    Reply: VerifyReplicaReply."""
+    The server quarantines a corrupt replica and reports it to the leader.
+    """
 
     handle: ChunkHandle
     token: bytes
@@ -95,15 +101,16 @@ class VerifyReplicaReply(Message, frozen=True, array_like=True):
 
 @message(0x0420)
 class StoreChunk(Message, frozen=True, array_like=True):
-    """Store a small chunk here and along `chain`, in one message: its bytes (1 to STORE_SIZE_MAX) are the payload.
+    """Store a small chunk on this server and along `chain`. The payload is its data, 1 to STORE_SIZE_MAX bytes.
 
-    Means the same as WriteChunk, one WriteData and FinishChunk. Reply: WriteChunkReply."""
+    This is equivalent to WriteChunk, one WriteData and FinishChunk. Reply: WriteChunkReply.
+    """
 
     handle: ChunkHandle
     token: bytes
-    chain: tuple[str, ...]  # addresses of the servers after this one
-    checksums: bytes  # list as in dfs.checksum
-    crc: int  # of all bytes
+    chain: tuple[str, ...]  # addresses of the downstream servers
+    checksums: bytes  # a checksum list (dfs.checksum)
+    crc: int  # CRC32C of the whole chunk
 
 
 STORE_MANY_SIZE_MAX: Final = 1024 * 1024  # bytes of all chunks of one StoreMany
@@ -111,9 +118,11 @@ STORE_MANY_SIZE_MAX: Final = 1024 * 1024  # bytes of all chunks of one StoreMany
 
 @message(0x0421)
 class StoreMany(Message, frozen=True, array_like=True):
-    """Store small chunks here, of a block (64 KiB) at most. Their bytes are the payload, one behind the other.
+    """Store several chunks of at most one block (64 KiB) each. The payload is their concatenated data.
 
-    So masters store what they had themselves. `token`: for all chunks (dfs.net.auth). Reply: StoreManyReply."""
+    Masters use this to move inline chunks to chunk servers. `token` covers all the chunks
+    (`dfs.net.auth.joint_handle`). Reply: StoreManyReply.
+    """
 
     chunks: tuple[ReplicaReport, ...]
     token: bytes
@@ -121,19 +130,19 @@ class StoreMany(Message, frozen=True, array_like=True):
 
 @message(0x0422)
 class StoreManyReply(Message, frozen=True, array_like=True):
-    """These of the chunks are fsynced and published here, some maybe for long; the others could not be stored."""
+    """The chunks that are fsynced and published on this server, including any it already had. The others failed."""
 
     server_id: ServerId
     handles: tuple[ChunkHandle, ...]
 
 
 RANGES_MAX: Final = 1024  # ranges in one ReadRanges
-RANGES_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes of all of them: they pass through the server's memory
+RANGES_SIZE_MAX: Final = 4 * 1024 * 1024  # their total size, which the server buffers in memory
 
 
 @message(0x0428)
 class ReadRanges(Message, frozen=True, array_like=True):
-    """Read bytes [`offsets[i]`, +`lengths[i]`) of a chunk for each i: any ranges in it, none empty."""
+    """Read bytes [`offsets[i]`, +`lengths[i]`) of a chunk for each i. Ranges may be unaligned, but not empty."""
 
     handle: ChunkHandle
     token: bytes
@@ -143,11 +152,11 @@ class ReadRanges(Message, frozen=True, array_like=True):
 
 @message(0x0429)
 class ReadRangesReply(Message, frozen=True, array_like=True):
-    """The bytes of all ranges, one after the other, are the frame's payload, unverified.
+    """The payload is the concatenated data of all ranges. The server does not verify it.
 
-    `checksums`: for each range the list of the blocks that it touches. `edges`: for each range two u32: the CRC of its
-    first block's bytes before it, and of its last block's bytes behind it. With them the reader verifies what it got
-    against `checksums`. `chunk_length` and `chunk_crc` as in ReadChunkReply.
+    `checksums` holds, for each range, the checksum list of the blocks that it overlaps. `edges` holds two u32 for each
+    range: the CRC of the bytes before it in its first block, and of the bytes after it in its last block. The reader
+    uses them to verify the data against `checksums`. `chunk_length` and `chunk_crc` are as in ReadChunkReply.
     """
 
     chunk_length: int
@@ -158,7 +167,7 @@ class ReadRangesReply(Message, frozen=True, array_like=True):
 
 @message(0x042A)
 class OpenReplica(Message, frozen=True, array_like=True):
-    """Hand over a descriptor of a replica that is a file of its own. Understood at a server's local socket only."""
+    """Request a file descriptor for a replica that is stored in its own file. Only the local socket accepts this."""
 
     handle: ChunkHandle
     token: bytes
@@ -166,9 +175,9 @@ class OpenReplica(Message, frozen=True, array_like=True):
 
 @message(0x042B)
 class OpenReplicaReply(Message, frozen=True, array_like=True):
-    """A descriptor comes with this frame; it is open for reading, and the chunk's bytes begin at 0.
+    """The frame carries a read-only file descriptor (SCM_RIGHTS). The chunk's data starts at offset 0.
 
-    `checksums`: the list of all blocks.
+    `checksums` is the checksum list of the whole chunk.
     """
 
     chunk_length: int

@@ -1,9 +1,10 @@
-"""What clients ask masters: about names, content, packs of small files, quotas, snapshots and puts in progress.
+"""Client requests to masters: the namespace, file content, batched small files, quotas, snapshots and uploads.
 
-A `Mutation` is the command that goes into the log; all other calls change nothing that is replicated. The content of a
-snapshot is read by path, below `DIRECTORY/.snapshot/NAME`, with the same calls as everything else.
+A `Mutation` is appended to the Raft log; other requests do not modify files. A snapshot is read with the ordinary
+requests, by paths below `DIRECTORY/.snapshot/NAME`. From feature level 3 on, every path except those of LocateFiles and
+Undelete may be an inode path (`dfs.paths.at_inode`).
 
-Sizes and offsets are bytes, times are milliseconds since 1970.
+Sizes and offsets are in bytes. Timestamps count from the Unix epoch.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from dfs.net.messages.base import Message, Mutation, message
 LIST_LIMIT_MAX = 1000  # entries in a ListDirectoryReply or ListTrashReply
 LOCATE_EXTENTS_MAX = 1000  # extents in a LocateReply
 ALLOCATE_COUNT_MAX = 64  # chunks in one Allocate
-EXCLUDE_MAX = 64  # servers that an Allocate may leave out
+EXCLUDE_MAX = 64  # servers that an Allocate may exclude
 CHECKPOINT_PIECE_MAX = 1024 * 1024  # bytes of a checkpoint in one ReadCheckpointReply
 
 
 @message(0x0100)
 class GetMasterStatus(Message, frozen=True, array_like=True):
-    """Answered by every master, leader or not."""
+    """Return the status of one master. Every master answers, not only the leader."""
 
 
 @message(0x0101)
@@ -36,7 +37,7 @@ class GetMasterStatusReply(Message, frozen=True, array_like=True):
 
 @message(0x0102)
 class GetClusterStatus(Message, frozen=True, array_like=True):
-    """Answered by the leader."""
+    """Return the status of the chunk servers, space usage and repair. Only the leader answers."""
 
 
 @message(0x0103)
@@ -46,30 +47,30 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     replication: int  # the cluster's default
     chunk_size: int
     healing: p.HealingStatus = p.HealingStatus()
-    level: int = 1  # of the replicated state (dfs.feature_level)
-    stray_count: int = 0  # chunks that servers report and this state has never heard of: those of another state
-    is_imported: bool = False  # this state began with an export, so that such chunks are to be expected
+    level: int = 1  # the feature level of the replicated state
+    stray_count: int = 0  # chunks that servers report, but that were allocated by another incarnation of the state
+    is_imported: bool = False  # the state was imported from an export, so stray chunks are expected
 
 
 @message(0x0105)
 class TransferLeadership(Message, frozen=True, array_like=True):
-    """Hand the leadership over to the master `target`. Answered by the leader, also when it is `target` already."""
+    """Transfer leadership to the master `target`. The leader answers, and succeeds if it is already `target`."""
 
     target: str
 
 
 @message(0x0106)
 class TransferLeadershipReply(Message, frozen=True, array_like=True):
-    """`leader` leads now, as far as the master that was asked knows."""
+    """The name of the new leader, as far as the replying master knows."""
 
     leader: str
 
 
 @message(0x0107)
 class WriteCheckpoint(Message, frozen=True, array_like=True):
-    """Write a checkpoint now and answer when it is on disk. Answered by every master, leader or not.
+    """Write a checkpoint and reply when it is durable. Every master answers, not only the leader.
 
-    `is_current`: the leader's alone, and the checkpoint holds all that was acknowledged before the call.
+    With `is_current`, only the leader answers, and the checkpoint includes every change acknowledged before the call.
     """
 
     is_current: bool = False
@@ -82,9 +83,10 @@ class WriteCheckpointReply(Message, frozen=True, array_like=True):
 
 @message(0x0109)
 class ReadCheckpoint(Message, frozen=True, array_like=True):
-    """Read a piece of the asked master's own checkpoint `index`, at most CHECKPOINT_PIECE_MAX bytes from `offset`.
+    """Read at most CHECKPOINT_PIECE_MAX bytes at `offset` of this master's checkpoint `index`.
 
-    `Conflict` when newer ones have replaced it."""
+    Fails with `Conflict` if newer checkpoints have replaced it.
+    """
 
     index: int
     offset: int
@@ -98,35 +100,40 @@ class ReadCheckpointReply(Message, frozen=True, array_like=True):
 
 @message(0x0110)
 class Stat(Message, frozen=True, array_like=True):
-    """`stale_ms`: a master that does not lead may answer, too, if its state is provably at most so old."""
+    """Return the status of a file or directory.
+
+    If `stale_ms` is not 0, a follower may answer, provided that its state is provably at most that stale.
+    """
 
     path: str
     stale_ms: int = 0
-    is_itself: bool = False  # of a symbolic link, not of what it names
+    is_itself: bool = False  # do not follow a symbolic link in the last component
     with_xattrs: bool = False
 
 
 @message(0x0111)
 class StatReply(Message, frozen=True, array_like=True):
     status: p.FileStatus
-    is_open: bool = False  # the file has an open tail: what was appended to it lately is not in `status.size` yet
+    is_open: bool = False  # the file has an open tail, whose records are not included in `status.size`
 
 
 @message(0x0112)
 class ListDirectory(Message, frozen=True, array_like=True):
-    """Entries sorted by name (code points), those after `after` only; at most `limit` (1..LIST_LIMIT_MAX)."""
+    """List at most `limit` (1..LIST_LIMIT_MAX) entries whose names sort after `after`, in code point order."""
 
     path: str
     after: str
     limit: int
     stale_ms: int = 0  # as in Stat
-    with_xattrs: bool = False  # a page ends early then, before it is too large
+    with_xattrs: bool = False  # the page may then hold fewer entries, to bound the reply size
 
 
 @message(0x011A)
 class ListTree(Message, frozen=True, array_like=True):
-    """All below a directory, each directory before its content and names in order; those after the relative path
-    `after` only, and at most `limit`, fewer where paths are long. Reply: ListDirectoryReply with relative paths."""
+    """List a subtree in pre-order, sorted by name, resuming after the relative path `after`.
+
+    A page has at most `limit` entries, and fewer if paths are long. Reply: ListDirectoryReply with relative paths.
+    """
 
     path: str
     after: str
@@ -136,8 +143,11 @@ class ListTree(Message, frozen=True, array_like=True):
 
 @message(0x011B)
 class ListDirectories(Message, frozen=True, array_like=True):
-    """What a sync compares: whole directories at and below `path`, each before those in it and names in order, from the
-    relative path `start` on. Where that has gone, what comes behind it."""
+    """List whole directories at and below `path` in compact form, for `dfs sync`.
+
+    Directories are returned in pre-order, sorted by name, starting at the relative path `start`, or at its successor if
+    it no longer exists.
+    """
 
     path: str
     start: str = ""
@@ -147,7 +157,7 @@ class ListDirectories(Message, frozen=True, array_like=True):
 @message(0x011C)
 class ListDirectoriesReply(Message, frozen=True, array_like=True):
     directories: tuple[p.ListedDirectory, ...]
-    next: str  # where the next page starts; empty: there is none
+    next: str  # `start` for the next page; empty on the last page
 
 
 @message(0x0113)
@@ -158,38 +168,41 @@ class ListDirectoryReply(Message, frozen=True, array_like=True):
 
 @message(0x0114)
 class Locate(Message, frozen=True, array_like=True):
-    """Where the bytes of a file are, from extent number `first_extent` on.
+    """Return the extents and replica locations of a file, starting at extent number `first_extent`.
 
-    `version` 0 asks for the present one; another one must still be the file's version (`Conflict` otherwise).
+    If `version` is not 0, the call fails with `Conflict` unless the file has that version.
     """
 
     path: str
     first_extent: int = 0
     version: int = 0
     stale_ms: int = 0  # as in Stat
-    takes_inline: bool = False  # the caller takes the bytes of inline chunks; for others they are put on servers first
-    knows_holes: bool = False  # the caller reads zeros where an extent has no chunk (`Unsupported` otherwise)
+    takes_inline: bool = False  # the client accepts inline data; otherwise the leader first moves it to chunk servers
+    knows_holes: bool = False  # the client supports holes; otherwise a file with holes fails with `Unsupported`
 
 
 @message(0x0115)
 class LocateReply(Message, frozen=True, array_like=True):
     status: p.FileStatus
-    first_offset: int  # file offset of the first extent below
+    first_offset: int  # the file offset of `extents[0]`
     extents: tuple[p.LocatedExtent, ...]
     servers: tuple[p.ServerInfo, ...]
     has_more: bool
-    tail: tuple[p.LocatedTail, ...] = ()  # the open tail, if there is one, in every page; it follows the last extent
+    tail: tuple[p.LocatedTail, ...] = ()  # the open tail, if any, in every page; it follows the file's last extent
 
 
 @message(0x0116)
 class Allocate(Message, frozen=True, array_like=True):
-    """Ask for fresh chunks to write. `replication` 0 = the cluster's default; `exclude` = servers that just failed."""
+    """Allocate new chunks and their write chains.
+
+    `replication` 0 selects the cluster default. `exclude` lists servers that recently failed for this client.
+    """
 
     count: int
     replication: int = 0
     exclude: tuple[ServerId, ...] = ()
-    is_kept: bool = False  # the caller says in time that it goes on (KeepWrites), or is given up; else commits decide
-    first: ChunkHandle = ChunkHandle(b"")  # the first chunk of the same put; without it each chunk begins its own
+    is_kept: bool = False  # the client will send KeepWrites, and the upload is abandoned if it stops
+    first: ChunkHandle = ChunkHandle(b"")  # the first chunk of this upload; if empty, each chunk is its own upload
 
 
 @message(0x0117)
@@ -197,16 +210,16 @@ class AllocateReply(Message, frozen=True, array_like=True):
     chunks: tuple[p.AllocatedChunk, ...]
     servers: tuple[p.ServerInfo, ...]
     chunk_size: int
-    replication: int  # the goal; a chain may be shorter when servers are few
-    commit_within_s: int  # uncommitted chunks are garbage after that
-    write_within_s: int = 0  # the tokens are good for so long; 0 = not said
-    keep_within_s: int = 0  # a put that is not heard of for so long is given up (KeepWrites); 0 = none is
-    inline_size_max: int = 0  # bytes of a chunk that may travel in its commit, without a place to write it
+    replication: int  # the goal; a chain is shorter if too few servers are available
+    commit_within_s: int  # uncommitted chunks become garbage after this time
+    write_within_s: int = 0  # the lifetime of the tokens; 0 = unspecified
+    keep_within_s: int = 0  # an upload is abandoned after this long without KeepWrites; 0 = never
+    inline_size_max: int = 0  # the largest chunk that may be sent inline in the commit, without allocation
 
 
 @message(0x0118)
 class ListTrash(Message, frozen=True, array_like=True):
-    """Trash entries, oldest first, those with an id above `after` only."""
+    """List the trash entries whose ID is greater than `after`, oldest first."""
 
     after: int = 0
 
@@ -217,7 +230,7 @@ class ListTrashReply(Message, frozen=True, array_like=True):
     has_more: bool
 
 
-# --- changes of names and files
+# --- namespace and file mutations
 
 COMMIT_CHUNKS_MAX = 65_536  # chunks or extents in one CommitFile or AppendExtents (4 TiB of 64 MiB chunks)
 REPLICATION_MAX = 16  # replicas of one chunk, and servers in one chain
@@ -226,7 +239,10 @@ OUTSTANDING_CALLS_MAX = 1024  # unacknowledged calls of one session
 
 @message(0x0200)
 class MakeDirectory(Mutation, frozen=True, array_like=True):
-    """mkdir; with `parents` missing ancestors are made and an existing directory is fine. Reply: StatReply."""
+    """Create a directory. Reply: StatReply.
+
+    With `parents`, missing ancestors are created and an existing directory is not an error.
+    """
 
     path: str
     parents: bool = False
@@ -235,20 +251,23 @@ class MakeDirectory(Mutation, frozen=True, array_like=True):
 
 @message(0x0201)
 class RemoveDirectory(Mutation, frozen=True, array_like=True):
-    """rmdir: the directory must be empty. Reply: Done."""
+    """Remove an empty directory. Reply: Done."""
 
     path: str
 
 
 @message(0x0202)
 class Delete(Mutation, frozen=True, array_like=True):
-    """rm: move to the trash, or with `skip_trash` release at once. Directories need `recursive`. Reply: DeleteReply."""
+    """Move an entry to the trash, or with `skip_trash` release it immediately. Reply: DeleteReply.
+
+    A directory requires `recursive`.
+    """
 
     path: str
     recursive: bool = False
     skip_trash: bool = False
-    inode: int = 0  # another one than 0 must be that of what is there (`Conflict` otherwise)
-    version: int = 0  # likewise
+    inode: int = 0  # if not 0, fail with `Conflict` unless the entry has this inode
+    version: int = 0  # the same precondition on the version
 
 
 @message(0x0203)
@@ -256,27 +275,30 @@ class DeleteReply(Message, frozen=True, array_like=True):
     kind: p.Kind
     file_count: int  # files removed, 1 for a file
     size: int
-    expires_ms: int  # when the trash gives the space back; 0 = released now
+    expires_ms: int  # when the trash entry expires; 0 = released immediately
     trash_id: int  # 0 when it skipped the trash
 
 
 @message(0x0204)
 class Rename(Mutation, frozen=True, array_like=True):
-    """mv: atomic. `target` is the full new path. A file at `target` is replaced by a file with `overwrite` (its old
-    content is released at once, as by put and cp: only delete goes to the trash), a directory never. A directory cannot
-    move into itself. Same path: no change. Reply: StatReply."""
+    """Rename `source` to the full path `target` atomically. Reply: StatReply.
+
+    With `overwrite`, a file replaces a file at `target`, and a directory replaces an empty directory (from feature
+    level 2 on). A replaced file does not go to the trash. A directory cannot be moved into itself. Renaming a file to
+    its own path, or to another of its hard links, has no effect.
+    """
 
     source: str
     target: str
     overwrite: bool = False
-    inode: int = 0  # of the source, as in Delete
-    version: int = 0  # of the source
-    target_version: int = 0  # the target must be a file of this version, which is replaced
+    inode: int = 0  # a precondition on the source, as in Delete
+    version: int = 0  # a precondition on the source, as in Delete
+    target_version: int = 0  # if not 0, the target must be a file with this version, and is replaced
 
 
 @message(0x0205)
 class Copy(Mutation, frozen=True, array_like=True):
-    """cp: the copy shares the chunks; no byte moves. Directories need `recursive`. Reply: StatReply of the copy."""
+    """Copy a file, or with `recursive` a directory, by sharing its chunks. Reply: StatReply of the copy."""
 
     source: str
     target: str
@@ -286,45 +308,48 @@ class Copy(Mutation, frozen=True, array_like=True):
 
 @message(0x0206)
 class CommitFile(Mutation, frozen=True, array_like=True):
-    """put: create or, with `overwrite`, replace a file with these extents, at once. Reply: StatReply."""
+    """Create a file with these extents, or with `overwrite` replace one, atomically. Reply: StatReply.
+
+    With `version`, the file is updated in place for all its hard links. Without it, only `path` is replaced.
+    """
 
     path: str
     chunks: tuple[p.NewChunk, ...]
     extents: tuple[p.NewExtent, ...]
-    replication: int  # 0 = the cluster's default, drawn by the leader
+    replication: int  # 0 = the cluster default, filled in by the leader
     overwrite: bool = False
-    parents: bool = False  # make missing ancestor directories
+    parents: bool = False  # create missing ancestor directories
     mtime_ms: int = 0  # 0 = now
-    attributes: p.NewAttributes | None = None  # of a file that is replaced, what is not given stays
-    version: int = 0  # another one than 0: the file must be there and have it (`Conflict` otherwise), and is replaced
+    attributes: p.NewAttributes | None = None  # a replaced file keeps the attributes that are not given
+    version: int = 0  # if not 0, replace the file only if it exists with this version (else `Conflict`)
 
 
 @message(0x0207)
 class AppendExtents(Mutation, frozen=True, array_like=True):
-    """append: add extents at the end of a file, at once; with `create` a missing file is made. Reply: StatReply."""
+    """Append extents to a file atomically. With `create`, a missing file is created. Reply: StatReply."""
 
     path: str
     chunks: tuple[p.NewChunk, ...]
     extents: tuple[p.NewExtent, ...]
     create: bool = False
-    attributes: p.NewAttributes | None = None  # of a file that is made
-    inode: int = 0  # only if the path is still that file (`Conflict`, or `NotFound`)
+    attributes: p.NewAttributes | None = None  # used only if the file is created
+    inode: int = 0  # if not 0, fail with `Conflict` or `NotFound` unless the path has this inode
     mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
 
 
 @message(0x0208)
 class Touch(Mutation, frozen=True, array_like=True):
-    """touch: set the time (0 = now); create an empty file when missing unless `no_create`. Reply: StatReply."""
+    """Set the mtime (0 = now). A missing file is created empty, unless `no_create` is set. Reply: StatReply."""
 
     path: str
     mtime_ms: int = 0
     no_create: bool = False
-    attributes: p.NewAttributes | None = None  # of a file that is made
+    attributes: p.NewAttributes | None = None  # used only if the file is created
 
 
 @message(0x0209)
 class SetReplication(Mutation, frozen=True, array_like=True):
-    """setrep: new replication goal of a file, or of all files below a directory with `recursive`."""
+    """Set the replication goal of a file, or with `recursive` of all files below a directory."""
 
     path: str
     replication: int
@@ -338,7 +363,10 @@ class SetReplicationReply(Message, frozen=True, array_like=True):
 
 @message(0x020B)
 class Undelete(Mutation, frozen=True, array_like=True):
-    """Put a trash entry back to its path (`trash_id` 0: the newest one deleted from `path`). Reply: StatReply."""
+    """Restore a trash entry to its original path. Reply: StatReply.
+
+    `trash_id` 0 selects the entry that was most recently deleted from `path`.
+    """
 
     path: str
     trash_id: int = 0
@@ -346,7 +374,7 @@ class Undelete(Mutation, frozen=True, array_like=True):
 
 @message(0x020C)
 class EmptyTrash(Mutation, frozen=True, array_like=True):
-    """expunge: release trash entries now: one (`trash_id`) or all deleted until now (0). Reply: EmptyTrashReply."""
+    """Release the trash entry `trash_id`, or all current entries if it is 0. Reply: EmptyTrashReply."""
 
     trash_id: int = 0
 
@@ -355,7 +383,7 @@ class EmptyTrash(Mutation, frozen=True, array_like=True):
 class EmptyTrashReply(Message, frozen=True, array_like=True):
     entry_count: int
     size: int
-    has_more: bool  # a bounded number goes per call: call again
+    has_more: bool  # each call releases a bounded number of entries; call again
 
 
 # --- attributes
@@ -363,27 +391,28 @@ class EmptyTrashReply(Message, frozen=True, array_like=True):
 
 @message(0x0217)
 class SetAttributes(Mutation, frozen=True, array_like=True):
-    """chmod, chown, utime, setxattr: change what is given, at once. Reply: StatReply."""
+    """Change the given attributes atomically (chmod, chown, utime, setxattr). Reply: StatReply."""
 
     path: str
     attributes: p.NewAttributes
-    is_itself: bool = False  # of a symbolic link, not of what it names
-    inode: int = 0  # as in Delete
+    is_itself: bool = False  # do not follow a symbolic link in the last component
+    inode: int = 0  # `inode` and `version` are preconditions, as in Delete
     version: int = 0
 
 
 @message(0x0218)
 class CreateFile(Mutation, frozen=True, array_like=True):
-    """Make an empty file, or by the type in its mode a pipe, a socket, a device or a symbolic link. Reply: StatReply.
+    """Create an empty file, or a FIFO, socket, device or symbolic link, according to the mode. Reply: StatReply.
 
-    A file that is there stays as it is, unless it `is_exclusive` (`AlreadyExists`), as all but plain files are.
+    An existing file is left unchanged. With `is_exclusive`, which is implied for every type except regular files, the
+    call fails with `AlreadyExists` instead.
     """
 
     path: str
     attributes: p.NewAttributes | None = None
     is_exclusive: bool = False
-    parents: bool = False  # make missing ancestor directories
-    link: bytes = b""  # what a symbolic link names
+    parents: bool = False  # create missing ancestor directories
+    link: bytes = b""  # the target of a symbolic link
 
 
 # --- hard links and files without a name (feature level 3)
@@ -421,18 +450,20 @@ class CreateTemporary(Mutation, frozen=True, array_like=True):
     attributes: p.NewAttributes | None = None
 
 
-# --- many small files at once, in shared chunks
+# --- batches of small files in shared chunks
 
-ABSENT: Final = -1  # the version of a file that must not be there yet
+ABSENT: Final = -1  # as a version precondition: the file must not exist
 PACKED_FILES_MAX: Final = 1000  # files in one CommitMany: about 20 ms of a master's time
 LOCATE_FILES_MAX: Final = 1000  # entries in one LocateManyReply
-LOCATE_FILE_EXTENTS_MAX: Final = 64  # extents of a file in a LocateManyReply; one with more is located by itself
+LOCATE_FILE_EXTENTS_MAX: Final = 64  # extents of one file in a LocateManyReply; more require a Locate
 
 
 @message(0x0160)
 class LocateMany(Message, frozen=True, array_like=True):
-    """Where the bytes of all files below the directory `path` are, in pages: the entries after `after` only (the
-    relative path of the last entry of the page before), each directory before its content, by name."""
+    """Locate all files below the directory `path`, in pre-order and sorted by name, one page at a time.
+
+    `after` is the relative path of the last entry of the previous page.
+    """
 
     path: str
     after: str = ""
@@ -451,8 +482,11 @@ class LocateManyReply(Message, frozen=True, array_like=True):
 
 @message(0x0162)
 class LocateFiles(Message, frozen=True, array_like=True):
-    """Where the bytes of these files are (1 to LOCATE_FILES_MAX paths). Reply: LocateManyReply with the paths as asked,
-    in their order, without those where nothing is; `has_more`: ask anew for what comes behind the last one."""
+    """Locate the given files (1 to LOCATE_FILES_MAX paths). Reply: LocateManyReply.
+
+    The reply has the paths as requested and in the same order, and omits those that do not exist. If `has_more` is set,
+    the client requests the paths after the last returned one again.
+    """
 
     paths: tuple[str, ...]
     stale_ms: int = 0  # as in Stat
@@ -460,22 +494,25 @@ class LocateFiles(Message, frozen=True, array_like=True):
 
 @message(0x0230)
 class CommitMany(Mutation, frozen=True, array_like=True):
-    """put -r: create or, with `overwrite`, replace many files, each at once and by itself: what one of them meets does
-    not touch the others. Bad chunks or extents fail the call as a whole. Reply: CommitManyReply.
+    """Create many files, or with `overwrite` replace them. Reply: CommitManyReply.
 
-    A chunk that no file came to use is garbage at once."""
+    Each file is committed atomically and fails independently of the others. Invalid chunks or extents fail the whole
+    call. A chunk that no committed file uses becomes garbage immediately.
+    """
 
     chunks: tuple[p.NewChunk, ...]
     files: tuple[p.PackedFile, ...]
-    replication: int  # 0 = the cluster's default, drawn by the leader
+    replication: int  # 0 = the cluster default, filled in by the leader
     overwrite: bool = False
-    parents: bool = False  # make missing ancestor directories
+    parents: bool = False  # create missing ancestor directories
 
 
 @message(0x0232)
 class CommitTogether(Mutation, frozen=True, array_like=True):
-    """As CommitMany, but all files appear at one instant, or none does: what one of them meets is the call's error. A
-    file of version ABSENT must not be there yet. Reply: CommitManyReply without failures."""
+    """Commit many files in one transaction: like CommitMany, but a failure of any file fails the whole call.
+
+    A file whose version is ABSENT must not exist. Reply: CommitManyReply without failures.
+    """
 
     chunks: tuple[p.NewChunk, ...]
     files: tuple[p.PackedFile, ...]
@@ -486,7 +523,7 @@ class CommitTogether(Mutation, frozen=True, array_like=True):
 
 @message(0x0231)
 class CommitManyReply(Message, frozen=True, array_like=True):
-    """All files but those in `failures` are stored."""
+    """Every file that is not in `failures` was stored."""
 
     failures: tuple[p.FileFailure, ...]
 
@@ -498,9 +535,9 @@ QUOTAS_PAGE_MAX = 1000  # entries in a ListQuotasReply
 
 @message(0x0214)
 class SetQuota(Mutation, frozen=True, array_like=True):
-    """Limit what may be below a directory: files and directories, and bytes with their replicas.
+    """Limit the number of entries below a directory, and their size including replicas. Reply: QuotaReply.
 
-    0 lifts a limit, -1 leaves it as it is. A limit below the present use only stops growth. Reply: QuotaReply.
+    0 removes a limit and -1 leaves it unchanged. A limit below the current usage only prevents growth.
     """
 
     path: str
@@ -515,8 +552,10 @@ class QuotaReply(Message, frozen=True, array_like=True):
 
 @message(0x0142)
 class ListQuotas(Message, frozen=True, array_like=True):
-    """Quotas of `path` and of directories below it (`is_effective`: of it and of those above it instead), by path,
-    those after `after` only."""
+    """List the quotas of `path` and its descendants, or with `is_effective` of `path` and its ancestors.
+
+    Entries are sorted by path and start after `after`.
+    """
 
     path: str
     after: str = ""
@@ -529,25 +568,27 @@ class ListQuotasReply(Message, frozen=True, array_like=True):
     has_more: bool
 
 
-# --- ranges of files: cut, join, overwrite
+# --- truncation, concatenation and range writes
 
 CONCAT_SOURCES_MAX = 1000  # files that one Concat joins
 
 
 @message(0x020E)
 class Truncate(Mutation, frozen=True, array_like=True):
-    """Cut a file to its first `size` bytes, or make it so long by a hole, which is read as zeros. Reply: StatReply."""
+    """Truncate a file to `size` bytes, or extend it to that size with a hole. Reply: StatReply."""
 
     path: str
     size: int
-    version: int = 0  # another one than 0 must be the file's (`Conflict` otherwise)
+    version: int = 0  # if not 0, fail with `Conflict` unless the file has this version
     mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
 
 
 @message(0x020F)
 class Concat(Mutation, frozen=True, array_like=True):
-    """Add the content of `sources`, in order, at the end of `target`, at once; no byte moves. The sources go (their
-    content lives on in the target) unless `keep_sources`. Reply: StatReply of the target."""
+    """Append the extents of `sources`, in order, to `target` atomically. Reply: StatReply of the target.
+
+    No data is copied. The sources are removed unless `keep_sources` is set.
+    """
 
     target: str
     sources: tuple[str, ...]
@@ -556,11 +597,10 @@ class Concat(Mutation, frozen=True, array_like=True):
 
 @message(0x0210)
 class WriteRange(Mutation, frozen=True, array_like=True):
-    """Put new bytes over those from `offset` on, at once; what reaches over the end makes the file longer.
+    """Overwrite a file at `offset` with these extents atomically, extending it if necessary. Reply: StatReply.
 
-    Between the end and an `offset` behind it there will be a hole. `version` 0 takes any; another one must be the
-    file's (`Conflict` otherwise).
-    `is_same_content`: only the extents change, and the file's time stays (merging). Reply: StatReply.
+    An `offset` beyond the end of the file leaves a hole. If `version` is not 0, the call fails with `Conflict` unless
+    the file has that version. `is_same_content` marks a compaction: only the extents change, and the mtime is kept.
     """
 
     path: str
@@ -579,7 +619,7 @@ SNAPSHOTS_PAGE_MAX = 1000  # entries in a ListSnapshotsReply
 
 @message(0x0211)
 class CreateSnapshot(Mutation, frozen=True, array_like=True):
-    """Keep a directory and all below it as it is now, under `.snapshot/NAME` in it. Reply: SnapshotReply."""
+    """Create a snapshot of a directory tree, visible as `.snapshot/NAME` in the directory. Reply: SnapshotReply."""
 
     path: str
     name: str
@@ -587,7 +627,7 @@ class CreateSnapshot(Mutation, frozen=True, array_like=True):
 
 @message(0x0212)
 class RemoveSnapshot(Mutation, frozen=True, array_like=True):
-    """Give a snapshot up; what only it held is released. Reply: SnapshotReply."""
+    """Remove a snapshot and release the chunks that only it references. Reply: SnapshotReply."""
 
     path: str
     name: str
@@ -595,10 +635,10 @@ class RemoveSnapshot(Mutation, frozen=True, array_like=True):
 
 @message(0x0213)
 class RestoreSnapshot(Mutation, frozen=True, array_like=True):
-    """Make a directory, or what is at `inner` in it, what it was in a snapshot, at once.
+    """Restore a directory, or the entry at the relative path `inner` below it, from a snapshot atomically.
 
-    `inner`: relative path, "" = the whole directory. `safety_name`: the snapshot that is made of the directory just
-    before; "" = none, and what is there now and in no snapshot is released. Reply: StatReply of what was restored.
+    An empty `inner` selects the whole directory. `safety_name` names a snapshot to create just before the restore; if
+    it is empty, current content that is in no snapshot is released. Reply: StatReply of the restored entry.
     """
 
     path: str
@@ -614,7 +654,7 @@ class SnapshotReply(Message, frozen=True, array_like=True):
 
 @message(0x0140)
 class ListSnapshots(Message, frozen=True, array_like=True):
-    """Snapshots of `path` and of directories below it, by directory and name, those after the given pair only."""
+    """List the snapshots of `path` and its descendants, sorted by directory and name, after the given pair."""
 
     path: str
     after_directory: str = ""
@@ -627,20 +667,21 @@ class ListSnapshotsReply(Message, frozen=True, array_like=True):
     has_more: bool
 
 
-# --- puts in progress: their chunks are on servers, and in no file yet
+# --- uploads in progress, whose chunks are on chunk servers but not yet in a file
 
 
 @message(0x0180)
 class KeepWrites(Message, frozen=True, array_like=True):
-    """The put that began with the chunk `first` goes on: its chunks are kept. Reply: Done.
+    """Renew the lease on the uncommitted chunks of the upload that started with chunk `first`. Reply: Done.
 
-    `Conflict`: it was given up meanwhile, and what it has stored cannot be committed any more."""
+    Fails with `Conflict` if the upload was already abandoned; its chunks can then no longer be committed.
+    """
 
     first: ChunkHandle
 
 
 @message(0x0181)
 class AbandonWrites(Message, frozen=True, array_like=True):
-    """The put that began with the chunk `first` is over: what is in no file by now can go at once. Reply: Done."""
+    """End the upload that started with chunk `first`, so that its uncommitted chunks can be deleted. Reply: Done."""
 
     first: ChunkHandle

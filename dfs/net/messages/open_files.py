@@ -1,7 +1,7 @@
-"""What is said about files that programs have open: locks on them, and where they went.
+"""Requests about open files: locks, tracking of renamed files, and leases on unlinked files.
 
-`holder` is an id that a client draws for itself. It renews itself by `KeepLocks` while it has locks; after a minute of
-silence they are free.
+`holder` is an ID that a client generates for itself. While it holds locks, the client renews its lease with
+`KeepLocks`. The locks are released after a minute without renewal.
 """
 
 from __future__ import annotations
@@ -10,15 +10,17 @@ from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 
 FOUND_FILES_MAX = 1000  # in one FindFiles
-HOLDER_SILENCE_MS = 60_000  # after which the locks of a holder are free
+HOLDER_SILENCE_MS = 60_000  # the lease duration: a holder's locks are released after this long without renewal
 
 
 @message(0x0190)
 class LockFile(Mutation, frozen=True, array_like=True):
-    """Lock a range of a file, or change the mode of what the owner has there. Reply: LockReply.
+    """Lock a range of a file, or convert the owner's existing lock on it. Reply: LockReply.
 
-    Where it is refused nothing changes, but that a flock which was to change its mode is gone. `is_new`: the holder
-    knows of no lock of its own. Otherwise `Conflict` when the masters do not, either: those it had are lost."""
+    A refused request changes nothing, except that a failed flock conversion releases the old lock. `is_new` means that
+    the holder believes it has no locks. Without it, the call fails with `Conflict` if the masters do not know the
+    holder, which means that its locks were lost.
+    """
 
     holder: bytes
     lock: p.FileLock
@@ -27,7 +29,7 @@ class LockFile(Mutation, frozen=True, array_like=True):
 
 @message(0x0191)
 class LockReply(Message, frozen=True, array_like=True):
-    """`blocker`: a lock that excludes the wanted one; none: it is locked, or could be."""
+    """`blocker` is a conflicting lock, or None if the lock was granted (for GetLock: could be granted)."""
 
     blocker: p.FileLock | None = None
     holder: bytes = b""  # of the blocker
@@ -35,7 +37,7 @@ class LockReply(Message, frozen=True, array_like=True):
 
 @message(0x0192)
 class UnlockFile(Mutation, frozen=True, array_like=True):
-    """Unlock a range of a file, whatever the owner has there. Reply: Done, or `Conflict`: all its locks are lost."""
+    """Release the owner's locks on a range of a file. Reply: Done, or `Conflict` if the holder's locks were lost."""
 
     holder: bytes
     lock: p.FileLock
@@ -43,7 +45,7 @@ class UnlockFile(Mutation, frozen=True, array_like=True):
 
 @message(0x0193)
 class GetLock(Message, frozen=True, array_like=True):
-    """Ask whether a range of a file could be locked. Reply: LockReply."""
+    """Test whether a range of a file could be locked. Reply: LockReply."""
 
     holder: bytes
     lock: p.FileLock
@@ -51,7 +53,10 @@ class GetLock(Message, frozen=True, array_like=True):
 
 @message(0x0194)
 class KeepLocks(Mutation, frozen=True, array_like=True):
-    """The holder lives. Reply: Done, or `Conflict`: its locks are lost. `is_last`: it ends, and gives them all up."""
+    """Renew the holder's lease, or with `is_last` release all its locks.
+
+    Reply: Done, or `Conflict` if the holder's locks were lost.
+    """
 
     holder: bytes
     is_last: bool = False
@@ -59,7 +64,7 @@ class KeepLocks(Mutation, frozen=True, array_like=True):
 
 @message(0x0197)
 class ListLocks(Message, frozen=True, array_like=True):
-    """Ask for the locks of a holder that another process was before. Reply: ListLocksReply."""
+    """List a holder's locks, so that a new process can take over from its predecessor. Reply: ListLocksReply."""
 
     holder: bytes
 
@@ -70,7 +75,7 @@ class ListLocksReply(Message, frozen=True, array_like=True):
 
 
 class SeenFile(p.Part, frozen=True, array_like=True):
-    """Where a file was seen last. `inodes`: its own, then those of the directories above, the innermost first."""
+    """The last known path of a file. `inodes` has the file's inode, then those of its ancestors, innermost first."""
 
     path: str
     inodes: tuple[int, ...]
@@ -78,9 +83,11 @@ class SeenFile(p.Part, frozen=True, array_like=True):
 
 @message(0x0195)
 class FindFiles(Message, frozen=True, array_like=True):
-    """Ask where files are that others may have renamed or deleted lately. Reply: FindFilesReply.
+    """Find the current paths of files that other clients may have recently renamed or deleted. Reply: FindFilesReply.
 
-    `as_of_us`: that of an answer since which none of them was in another place than the one it was seen in."""
+    `as_of_us` is the value from an earlier reply since which no file is known to have had a path other than the given
+    one.
+    """
 
     files: tuple[SeenFile, ...]
     as_of_us: int = 0
@@ -88,8 +95,10 @@ class FindFiles(Message, frozen=True, array_like=True):
 
 @message(0x0196)
 class FindFilesReply(Message, frozen=True, array_like=True):
-    """`paths`: of each file; "": it was deleted, None: nothing is known of it (any more). `as_of_us`: the time of this
-    on the clock of the state."""
+    """For each file, its current path, "" if it was deleted, or None if that is unknown.
+
+    `as_of_us` is the time of this reply according to the clock of the replicated state.
+    """
 
     paths: tuple[str | None, ...]
     as_of_us: int = 0

@@ -1,9 +1,9 @@
-"""What every daemon answers, what chunk servers tell the leader, and what administrators ask of it.
+"""Messages that every daemon handles, and requests to the leader from chunk servers and administrators.
 
-Administrators' calls need no exactly-once: each says what shall be, and saying it twice is saying it once. A server is
-named by its name, or by its id in hex where several have one name.
+Administrative requests are idempotent, so they need no call ID. They identify a chunk server by name, or by its ID in
+hex if several servers have the same name.
 
-Sizes are bytes, times are milliseconds since 1970 unless a name ends in `_s`.
+Sizes are in bytes. Timestamps count from the Unix epoch.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ import msgspec
 from dfs.errors import DfsError, from_code
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net import parts as p
-from dfs.net.messages.base import Message, message, unknown_to_first_release
+from dfs.net.messages.base import Message, message, unsupported_from_level_1
 
 # --- chunk servers to the leader
 
 REPORT_PAGE_MAX = 5000  # replicas in one ChunkReport
 HEARTBEAT_CHANGES_MAX = 5000  # added and removed replicas in one Heartbeat
-COPIES_WAITING_MAX = 512  # orders to copy that one chunk server holds at a time: small ones for more than one heartbeat
+COPIES_WAITING_MAX = 512  # copy orders queued on one chunk server; enough small ones to outlast a heartbeat
 ORDERS_MAX = 1000  # orders in one reply
 
 
 @message(0x0300)
 class RegisterServer(Message, frozen=True, array_like=True):
-    """First words of a chunk server to a leader. `incarnation` is drawn at each start of the daemon.
+    """Register a chunk server with the leader. `incarnation` is generated each time the daemon starts.
 
-    `capacity` 0 is refused. Another live server with the same id is refused (a copied data directory).
+    The leader rejects a `capacity` of 0, and an ID that another live server uses (a copied data directory).
     """
 
     server_id: ServerId
@@ -36,7 +36,7 @@ class RegisterServer(Message, frozen=True, array_like=True):
     rack: str
     incarnation: bytes
     capacity: int
-    level: int = 1  # the newest that its program understands (dfs.feature_level)
+    level: int = 1  # the highest feature level that the daemon supports
 
 
 @message(0x0301)
@@ -46,8 +46,11 @@ class RegisterServerReply(Message, frozen=True, array_like=True):
 
 @message(0x0302)
 class Heartbeat(Message, frozen=True, array_like=True):
-    """Each second. `added` and `removed` are changes since the last acknowledged heartbeat (at most
-    HEARTBEAT_CHANGES_MAX together; the rest waits for the next one)."""
+    """A chunk server's status, sent every `heartbeat_interval`.
+
+    `added` and `removed` are the changes since the last acknowledged heartbeat. Together they hold at most
+    HEARTBEAT_CHANGES_MAX replicas; later heartbeats carry the rest.
+    """
 
     server_id: ServerId
     incarnation: bytes
@@ -58,31 +61,35 @@ class Heartbeat(Message, frozen=True, array_like=True):
     disks: tuple[p.DiskReport, ...]
     added: tuple[p.ReplicaReport, ...] = ()
     removed: tuple[ChunkHandle, ...] = ()
-    copying: tuple[ChunkHandle, ...] = ()  # orders to copy that wait or are under way, at most COPIES_WAITING_MAX
-    copy_failures: tuple[p.CopyFailure, ...] = ()  # at most COPIES_WAITING_MAX, told again until acknowledged
-    corrupt: tuple[ChunkHandle, ...] = ()  # those of `removed` that were found damaged or gone, not deleted
-    disk_wait_ms: int = 0  # how long a small synced write took lately on the slowest working disk
+    copying: tuple[ChunkHandle, ...] = ()  # queued or running copy orders, at most COPIES_WAITING_MAX
+    copy_failures: tuple[p.CopyFailure, ...] = ()  # at most COPIES_WAITING_MAX; resent until acknowledged
+    corrupt: tuple[ChunkHandle, ...] = ()  # replicas in `removed` that were corrupt or missing, not deleted
+    disk_wait_ms: int = 0  # recent latency of a small write and fsync on the slowest working disk
     scrub: p.ScrubStatus = p.ScrubStatus()
-    unexpected_count: int = 0  # errors since its start that its code did not expect; each is in its log
-    clock_ms: int = 0  # its time of day; 0: a program that does not tell
+    unexpected_count: int = 0  # unexpected exceptions logged since the daemon started
+    clock_ms: int = 0  # the server's wall-clock time; 0 from older servers
 
 
 @message(0x0303)
 class HeartbeatReply(Message, frozen=True, array_like=True):
-    """`must_register`: this leader does not know the server: register and report. `must_report`: send a full report."""
+    """The leader's orders for a chunk server.
+
+    `must_register` means that the leader does not know the server, which must register and send a full report.
+    `must_report` requests only the full report.
+    """
 
     must_register: bool
     must_report: bool
     orders: tuple[p.DeleteReplica, ...] = ()
-    copies: tuple[p.CopyReplica, ...] = ()  # `copying` of the next heartbeats confirms them; a repeated one is the same
-    copy_rate_max: int = 0  # bytes per second that this server may fetch for copies that are not urgent; 0 = no limit
-    level: int = 1  # of the replicated state: nothing newer is written to a disk (dfs.feature_level)
-    clock_ms: int = 0  # the cluster's time, by which tokens expire; 0: a leader that does not tell
+    copies: tuple[p.CopyReplica, ...] = ()  # idempotent; `copying` in later heartbeats acknowledges them
+    copy_rate_max: int = 0  # the limit for non-urgent copies in bytes per second; 0 = unlimited
+    level: int = 1  # the cluster's feature level; the server writes no newer format to disk
+    clock_ms: int = 0  # the cluster time, against which tokens expire; 0 from older leaders
 
 
 @message(0x0304)
 class ChunkReport(Message, frozen=True, array_like=True):
-    """A page of a full report, handles ascending. Pages of one `report_id` are sent in order, `page` from 0."""
+    """One page of a full replica report, sorted by handle. The pages of a `report_id` are sent in order from 0."""
 
     server_id: ServerId
     incarnation: bytes
@@ -99,15 +106,17 @@ class ChunkReportReply(Message, frozen=True, array_like=True):
 
 # --- administrators to the leader
 
-MAINTENANCE_MAX_S = 7 * 86400.0  # a longer one is a server that nobody will bring back
+MAINTENANCE_MAX_S = 7 * 86400.0  # a server that is away for longer is unlikely to return
 MOVES_SHOWN_MAX = 1000  # planned moves in one BalanceServersReply
 
 
 @message(0x0120)
 class DecommissionServer(Message, frozen=True, array_like=True):
-    """Drain a chunk server: copy all it holds elsewhere. `is_plan`: only tell; `is_cancel`: let it serve on.
+    """Drain a chunk server by re-replicating all its chunks on other servers.
 
-    `Conflict` when the servers left would be too few or too full."""
+    `is_plan` requests a dry run, and `is_cancel` returns the server to service. Fails with `Conflict` if the remaining
+    servers would be too few or too full.
+    """
 
     name: str
     is_plan: bool = False
@@ -118,15 +127,15 @@ class DecommissionServer(Message, frozen=True, array_like=True):
 class DecommissionServerReply(Message, frozen=True, array_like=True):
     name: str
     mode: str  # as in ServerStatus
-    left_count: int  # chunks that need a copy elsewhere
+    left_count: int  # chunks that need a replica elsewhere
     left_size: int
-    servers_left: int  # that can take them
-    eta_s: float  # at the repair rate; -1.0 when it cannot be told
+    servers_left: int  # servers that can accept them
+    eta_s: float  # at the repair rate; -1.0 if unknown
 
 
 @message(0x0122)
 class SetMaintenance(Message, frozen=True, array_like=True):
-    """Do not repair what this server holds for `duration_s`, though it may be silent; 0 ends that."""
+    """Suspend repair of a server's chunks for `duration_s`, even if it is unresponsive. 0 ends the maintenance."""
 
     name: str
     duration_s: float
@@ -136,13 +145,15 @@ class SetMaintenance(Message, frozen=True, array_like=True):
 class SetMaintenanceReply(Message, frozen=True, array_like=True):
     name: str
     until_ms: int  # 0: no maintenance
-    single_count: int  # chunks of which every other replica is gone: a failure of this server makes them unreadable
+    single_count: int  # chunks that have no other live replica, and are unreadable while this server is down
 
 
 @message(0x0124)
 class RemoveServer(Message, frozen=True, array_like=True):
-    """Forget a server that does not run. `Conflict` when a chunk has its only registered replica there, unless
-    `is_forced`."""
+    """Remove a stopped chunk server from the cluster.
+
+    Fails with `Conflict` if it has the only registered replica of a chunk, unless `is_forced` is set.
+    """
 
     name: str
     is_forced: bool = False
@@ -152,13 +163,16 @@ class RemoveServer(Message, frozen=True, array_like=True):
 class RemoveServerReply(Message, frozen=True, array_like=True):
     name: str
     server_id: str  # hex
-    replica_count: int  # replicas that the map forgot
+    replica_count: int  # replicas removed from the chunk map
     lost_count: int  # chunks that have no replica now
 
 
 @message(0x0126)
 class BalanceServers(Message, frozen=True, array_like=True):
-    """`action`: plan (only tell), start, stop. `threshold`: the spread of fills that is left, as a share (0.1)."""
+    """Control rebalancing. `action` is plan (a dry run), start or stop.
+
+    `threshold` is the acceptable difference in utilization between servers, as a fraction.
+    """
 
     action: str
     threshold: float = 0.1
@@ -168,28 +182,29 @@ class BalanceServers(Message, frozen=True, array_like=True):
 class BalanceServersReply(Message, frozen=True, array_like=True):
     status: p.BalanceStatus
     moves: tuple[p.PlannedMove, ...]
-    eta_s: float  # at the balance rate; -1.0 when it cannot be told
+    eta_s: float  # at the balance rate; -1.0 if unknown
 
 
 @message(0x0128)
 class FinishUpgrade(Message, frozen=True, array_like=True):
-    """Raise the cluster's level to the newest that all masters and chunk servers can follow. `is_plan`: only tell."""
+    """Raise the feature level to the highest that all masters and chunk servers support. `is_plan` is a dry run."""
 
     is_plan: bool = False
 
 
 @message(0x0129)
 class FinishUpgradeReply(Message, frozen=True, array_like=True):
-    level: int  # of the replicated state now
-    newest: int  # that the leader's program understands
-    missing: tuple[str, ...]  # nodes that run an older program, or were not heard: "master m2", "chunk server c3"
+    level: int  # the current feature level of the replicated state
+    newest: int  # the highest feature level that the leader supports
+    missing: tuple[str, ...]  # nodes that run an older release or did not respond, such as "master m2"
 
 
 @message(0x0170)
 class EndTail(Message, frozen=True, array_like=True):
-    """Seal the open tail of a file now; with `gives_up` end it without its bytes when no server of its chain has it.
+    """Seal the open tail of a file. With `gives_up`, discard the tail if no server in its chain has it.
 
-    `Conflict` when one may have it, being silent, unless `is_forced`."""
+    Fails with `Conflict` if an unresponsive server may still have it, unless `is_forced` is set.
+    """
 
     path: str
     gives_up: bool = False
@@ -200,8 +215,8 @@ class EndTail(Message, frozen=True, array_like=True):
 class EndTailReply(Message, frozen=True, array_like=True):
     outcome: str  # none, sealed, given_up
     length: int  # bytes that became part of the file
-    reported_length: int  # bytes that its head told this leader last; 0: nothing was heard
-    servers: tuple[str, ...]  # names of its chain
+    reported_length: int  # the length that the head last reported to this leader; 0 if it never did
+    servers: tuple[str, ...]  # names of the servers in its chain
 
 
 # --- every daemon
@@ -209,14 +224,14 @@ class EndTailReply(Message, frozen=True, array_like=True):
 
 @message(0x0001)
 class ErrorReply(Message, frozen=True, array_like=True):
-    """Any call may end in this instead of its reply."""
+    """The reply to any request that fails."""
 
     code: str
     text: str
     details: dict[str, str] = msgspec.field(default_factory=dict)
 
     def error(self) -> DfsError:
-        return unknown_to_first_release(self.code, self.text) or from_code(self.code, self.text, self.details)
+        return unsupported_from_level_1(self.code, self.text) or from_code(self.code, self.text, self.details)
 
     @classmethod
     def of(cls, error: DfsError) -> ErrorReply:
@@ -225,7 +240,7 @@ class ErrorReply(Message, frozen=True, array_like=True):
 
 @message(0x0002)
 class Ping(Message, frozen=True, array_like=True):
-    """Answered by every daemon, whatever its state."""
+    """Check that a daemon is running. Every daemon answers in every state. Reply: Pong."""
 
 
 @message(0x0003)
@@ -233,33 +248,34 @@ class Pong(Message, frozen=True, array_like=True):
     node: str
     role: str  # master, chunk
     version: str
-    now_ms: int = 0  # the time of day there; 0 = not told
+    now_ms: int = 0  # the daemon's wall-clock time; 0 from older daemons
 
 
 @message(0x0004)
 class Done(Message, frozen=True, array_like=True):
-    """A call succeeded and has nothing to tell."""
+    """The reply to a successful call that has no result."""
 
 
 # --- surveys, for `dfs fsck`, `dfs admin report`, `dfs explain` and `dfs doctor`
 
-SURVEY_STEPS_MAX = 1000  # entries and extents in one SurveyFilesReply: a page holds the master up for milliseconds
+SURVEY_STEPS_MAX = 1000  # entries and extents in one SurveyFilesReply, so that a page blocks the master briefly
 
 
 @message(0x0130)
 class SurveyFiles(Message, frozen=True, array_like=True):
-    """The files at and below `path` with their chunks, in the order of their paths' components, a page at a time.
+    """List the files at and below `path` with their chunks, sorted by path components, one page at a time.
 
-    `after` and `extents_told` are those of the page before, "" and 0 to begin; `limit` is 1..SURVEY_STEPS_MAX. Each
-    page is of one instant; what is moved between two pages may be told twice or not at all. Answered by the leader.
+    `after` and `extents_told` come from the previous page, or are "" and 0 for the first. `limit` is
+    1..SURVEY_STEPS_MAX. Each page is consistent, but a file that is renamed between pages may be returned twice or not
+    at all. Only the leader answers.
     """
 
     path: str
     after: str
     extents_told: int
     limit: int
-    with_tokens: bool = False  # READ tokens, to have replicas verified
-    with_tails: bool = False  # the open tail of a file that is appended to, as its last extent with length 0
+    with_tokens: bool = False  # include READ tokens, for VerifyReplica
+    with_tails: bool = False  # include an open tail as the file's last extent, with length 0
     takes_inline: bool = False  # as in Locate
 
 
@@ -268,7 +284,7 @@ class SurveyFilesReply(Message, frozen=True, array_like=True):
     files: tuple[p.SurveyedFile, ...]
     chunks: tuple[p.SurveyedChunk, ...]
     servers: tuple[p.ServerInfo, ...]
-    directory_count: int  # directories met, `path` itself not counted
+    directory_count: int  # directories visited, excluding `path`
     after: str
     extents_told: int
     has_more: bool
@@ -276,12 +292,12 @@ class SurveyFilesReply(Message, frozen=True, array_like=True):
 
 @message(0x0132)
 class GetReport(Message, frozen=True, array_like=True):
-    """What the chunk servers are busy with, and the times that decide what happens next. Answered by the leader."""
+    """Return the load of the chunk servers and the configured repair intervals. Only the leader answers."""
 
 
 @message(0x0133)
 class GetReportReply(Message, frozen=True, array_like=True):
     now_ms: int
-    leading_s: float  # how long the master that answers has led
+    leading_s: float  # how long this master has been the leader
     rules: p.HealingRules
-    loads: tuple[p.ServerLoad, ...]  # of servers that this leader has heard
+    loads: tuple[p.ServerLoad, ...]  # of the servers from which this leader has received a heartbeat

@@ -1,7 +1,6 @@
-"""What is said about open tails: record append, reading what it appended, and sealing
-(docs/internals/record-append.md).
+"""Messages for record append: opening, writing, reading and sealing tails (docs/internals/record-append.md).
 
-Sizes are bytes, times are milliseconds since 1970.
+A tail is the open last chunk of a file, which receives appended records. Sizes are in bytes.
 """
 
 from __future__ import annotations
@@ -12,11 +11,11 @@ from dfs.net.messages.base import Message, message
 
 GROUP_RECORDS_MAX = 1024  # records in one AppendRecords
 GROUP_SIZE_MAX = 4 * 1024 * 1024  # bytes in one AppendRecords of several records
-RESULTS_MAX = 2048  # offsets kept of one appender that it did not acknowledge
-OFFSETS_MAX = 262_144  # offsets kept of all appenders of a file: they travel in one message at each seal
-APPENDERS_MAX = 1024  # of one file, that did not close and were not silent for a day
-RECORDS_PER_CHUNK_MIN = 4  # a record is at most this part of a chunk
-TAIL_WAIT_MAX_MS = 10_000  # longest that a ReadTail may wait for new records
+RESULTS_MAX = 2048  # unacknowledged offsets kept for one appender
+OFFSETS_MAX = 262_144  # offsets kept for all appenders of a file; each seal sends them in one message
+APPENDERS_MAX = 1024  # appenders of one file that have neither closed nor been idle for a day
+RECORDS_PER_CHUNK_MIN = 4  # the maximum record size is the chunk size divided by this
+TAIL_WAIT_MAX_MS = 10_000  # the longest that a ReadTail may wait for new records
 TAIL_REPORT_MAX = 4096  # tails in one TailReport
 
 
@@ -25,10 +24,11 @@ TAIL_REPORT_MAX = 4096  # tails in one TailReport
 
 @message(0x0150)
 class OpenTail(Message, frozen=True, array_like=True):
-    """Ask for the open tail of a file; one is opened when there is none.
+    """Return the open tail of a file, opening one if necessary.
 
-    `broken`: the tail that did not work, it is sealed first; `failed`: addresses that are to be left out. `inode`: only
-    if the path is still that file (`Conflict`, or `NotFound`); `room`: bytes that the tail must be able to take.
+    `broken` is a tail that failed for the client, and is sealed first. `failed` lists addresses to exclude from the new
+    chain. If `inode` is not 0, the call fails with `Conflict` or `NotFound` unless the path has that inode. `room` is
+    the number of bytes that the tail must be able to accept.
     """
 
     path: str
@@ -37,7 +37,7 @@ class OpenTail(Message, frozen=True, array_like=True):
     failed: tuple[str, ...] = ()
     inode: int = 0
     room: int = 0
-    creator: tuple[int, int] | None = None  # user and group of a file that is made
+    creator: tuple[int, int] | None = None  # UID and GID if the file is created
 
 
 @message(0x0151)
@@ -45,12 +45,12 @@ class OpenTailReply(Message, frozen=True, array_like=True):
     tail: p.LocatedTail
     servers: tuple[p.ServerInfo, ...]
     record_size_max: int
-    inode: int = 0  # of the file: whoever sends a record again must not reach another one
+    inode: int = 0  # the file's inode; the client passes it on a retry, so that the record cannot reach another file
 
 
 @message(0x0152)
 class CloseTail(Message, frozen=True, array_like=True):
-    """Seal this tail if it is still the file's open one. Reply: Done."""
+    """Seal this tail if it is still the file's open tail. Reply: Done."""
 
     path: str
     handle: ChunkHandle
@@ -61,7 +61,7 @@ class CloseTail(Message, frozen=True, array_like=True):
 
 @message(0x0308)
 class TailReport(Message, frozen=True, array_like=True):
-    """Now and then: the tails that a server holds, sealed or not."""
+    """The periodic report of all tails on a chunk server, whether sealed or not."""
 
     server_id: ServerId
     tails: tuple[p.HeldTail, ...]
@@ -69,7 +69,7 @@ class TailReport(Message, frozen=True, array_like=True):
 
 @message(0x0309)
 class TailReportReply(Message, frozen=True, array_like=True):
-    """`drops`: no command can make these part of a file any more, or the sealed replica has taken their place."""
+    """`drops` lists tails to delete: they can no longer be committed, or a sealed replica has replaced them."""
 
     drops: tuple[ChunkHandle, ...]
 
@@ -79,14 +79,15 @@ class TailReportReply(Message, frozen=True, array_like=True):
 
 @message(0x0410)
 class CreateTail(Message, frozen=True, array_like=True):
-    """A master makes a tail here, and on the servers of `chain` after this one. Reply: CreateTailReply.
+    """Create a tail on this server and along `chain`. A master sends this. Reply: CreateTailReply.
 
-    `is_head`: this server orders the records, and takes them from appenders; the others take rounds only.
+    If `is_head` is set, this server accepts records from appenders and orders them. The other servers accept only
+    ReplicateRecords.
     """
 
     handle: ChunkHandle
     token: bytes  # SEAL
-    chain: tuple[str, ...]  # addresses of the servers after this one
+    chain: tuple[str, ...]  # addresses of the downstream servers
     base: int  # file offset of its first byte
     size_max: int
     record_size_max: int
@@ -103,9 +104,9 @@ class CreateTailReply(Message, frozen=True, array_like=True):
 
 @message(0x0412)
 class AppendRecords(Message, frozen=True, array_like=True):
-    """Append the records of `group`, which are the payload, to the tail that this server is the head of.
+    """Append the records of `group` to a tail. The payload is their data, and the receiver must be the head.
 
-    An empty group that starts at 1 asks for `last_sequence` only.
+    An empty group that starts at 1 only queries `last_sequence`.
     """
 
     handle: ChunkHandle
@@ -115,7 +116,7 @@ class AppendRecords(Message, frozen=True, array_like=True):
 
 @message(0x0413)
 class AppendRecordsReply(Message, frozen=True, array_like=True):
-    """Each record is durable on the whole chain; `offsets` are in the file, of a repeated record its first one."""
+    """Every record is durable on the whole chain. `offsets` are file offsets; a duplicate gets its original one."""
 
     offsets: tuple[int, ...]
     last_sequence: int
@@ -123,39 +124,39 @@ class AppendRecordsReply(Message, frozen=True, array_like=True):
 
 @message(0x0414)
 class ReplicateRecords(Message, frozen=True, array_like=True):
-    """The next round of a tail, from the server before in its chain; the new records' bytes are the payload."""
+    """Forward the next round (batch of records) of a tail down the chain. The payload is the records' data."""
 
     handle: ChunkHandle
     token: bytes  # APPEND
-    offset: int  # in the chunk; exactly the length that the receiver holds
+    offset: int  # within the chunk; must equal the length of the receiver's tail
     groups: tuple[p.RecordGroup, ...]
 
 
 @message(0x0415)
 class ReplicateRecordsReply(Message, frozen=True, array_like=True):
-    """The tail is durable up to `length` here and on all servers after this one."""
+    """The tail is durable up to `length` on this server and all downstream servers."""
 
     length: int
 
 
 @message(0x0416)
 class ReadTail(Message, frozen=True, array_like=True):
-    """Read whole committed records from the one that holds `offset` (in the chunk) on; answered by the head.
+    """Read whole committed records from the head, starting with the one that contains the chunk offset `offset`.
 
-    Waits `wait_ms` for a record when there is none yet. At least one record comes, and no more than `size_max` bytes
-    when it is several.
+    If there is no such record yet, the server waits up to `wait_ms`. The reply holds at most `size_max` bytes, except
+    that a single larger record is returned whole.
     """
 
     handle: ChunkHandle
     token: bytes  # READ
     offset: int
-    size_max: int  # 0: only tell what is committed
+    size_max: int  # 0: return only the committed length
     wait_ms: int = 0
 
 
 @message(0x0417)
 class ReadTailReply(Message, frozen=True, array_like=True):
-    """The payload are records, the first one at `start`; the reader verifies each against `crcs`."""
+    """The payload holds records, the first at chunk offset `start`. The reader verifies each against `crcs`."""
 
     committed: int
     start: int
@@ -165,7 +166,7 @@ class ReadTailReply(Message, frozen=True, array_like=True):
 
 @message(0x0418)
 class FenceTail(Message, frozen=True, array_like=True):
-    """Take nothing more for this tail, for ever. Reply: FenceTailReply, again and again the same."""
+    """Permanently stop accepting records for a tail. The request is idempotent. Reply: FenceTailReply."""
 
     handle: ChunkHandle
     token: bytes  # SEAL
@@ -174,15 +175,15 @@ class FenceTail(Message, frozen=True, array_like=True):
 @message(0x0419)
 class FenceTailReply(Message, frozen=True, array_like=True):
     server_id: ServerId
-    length: int  # bytes that are durable here
-    is_fresh: bool  # this server did not restart since the tail was made
-    published_length: int = -1  # of the sealed replica that was made of it already
-    is_copy: bool = False  # its disk was copied: the original may have got more records since
+    length: int  # the durable length on this server
+    is_fresh: bool  # this server has not restarted since the tail was created
+    published_length: int = -1  # the length of the sealed replica, if the tail was already published
+    is_copy: bool = False  # the data directory is a copy, so the original may have received more records
 
 
 @message(0x041A)
 class PublishTail(Message, frozen=True, array_like=True):
-    """Make a sealed replica of the first `length` bytes of a fenced tail. Reply: PublishTailReply."""
+    """Create a sealed replica from the first `length` bytes of a fenced tail. Reply: PublishTailReply."""
 
     handle: ChunkHandle
     token: bytes  # SEAL
@@ -191,7 +192,7 @@ class PublishTail(Message, frozen=True, array_like=True):
 
 @message(0x041B)
 class PublishTailReply(Message, frozen=True, array_like=True):
-    """`appenders`: what is to be kept of those that these bytes changed; `closed`: which are to be dropped."""
+    """`appenders` has the new state of each appender that these records changed; `closed` lists those to remove."""
 
     server_id: ServerId
     length: int

@@ -1,4 +1,4 @@
-"""Secrets, keys and tokens: what is kept, what is shown, and what is refused."""
+"""Tests for secret files, key derivation and access tokens."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ HANDLE = ChunkHandle(bytes(range(16)))
 NOW_MS = 1_700_000_000_000
 
 
-def test_made_secret_is_private_and_loads(tmp_path: Path) -> None:
+def test_new_secret_is_private_and_loads(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     make_secret(path)
     assert path.stat().st_mode & 0o777 == 0o600
@@ -36,7 +36,7 @@ def test_made_secret_is_private_and_loads(tmp_path: Path) -> None:
     assert [entry.name for entry in tmp_path.iterdir()] == ["secret"]
 
 
-def test_two_made_secrets_differ_always(tmp_path: Path) -> None:
+def test_new_secrets_differ(tmp_path: Path) -> None:
     make_secret(tmp_path / "a")
     make_secret(tmp_path / "b")
     assert (tmp_path / "a").read_bytes() != (tmp_path / "b").read_bytes()
@@ -45,19 +45,19 @@ def test_two_made_secrets_differ_always(tmp_path: Path) -> None:
 def test_existing_secret_is_never_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     path.write_text("mine")
-    with pytest.raises(AlreadyExists, match="kept"):
+    with pytest.raises(AlreadyExists, match="was not changed"):
         make_secret(path)
     assert path.read_text() == "mine"
     assert [entry.name for entry in tmp_path.iterdir()] == ["secret"]
 
 
-def test_secret_in_a_missing_folder_is_a_config_error(tmp_path: Path) -> None:
+def test_secret_in_a_missing_directory_is_a_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be written"):
         make_secret(tmp_path / "nowhere" / "secret")
 
 
 @pytest.mark.parametrize("mode", [0o604, 0o660, 0o777])
-def test_secret_that_others_may_touch_is_refused(tmp_path: Path, mode: int) -> None:
+def test_secret_with_unsafe_permissions_is_rejected(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "secret"
     make_secret(path)
     path.chmod(mode)
@@ -67,7 +67,7 @@ def test_secret_that_others_may_touch_is_refused(tmp_path: Path, mode: int) -> N
 
 @pytest.mark.parametrize("owner", [0, 1001])
 @pytest.mark.parametrize("mode", [0o400, 0o600, 0o440, 0o640])
-def test_secret_that_somebody_else_keeps_for_a_group_is_fine(owner: int, mode: int) -> None:
+def test_group_readable_secret_of_another_owner_is_accepted(owner: int, mode: int) -> None:
     assert secret_mode_for(mode, owner, user=1000) is None
 
 
@@ -75,11 +75,11 @@ def test_secret_that_somebody_else_keeps_for_a_group_is_fine(owner: int, mode: i
     ("mode", "owner", "right"),
     [(0o640, 1000, 0o600), (0o440, 1000, 0o600), (0o644, 0, 0o640), (0o660, 0, 0o640), (0o444, 1001, 0o640)],
 )
-def test_secret_that_is_open_to_too_many_is_told_its_right_mode(mode: int, owner: int, right: int) -> None:
+def test_unsafe_secret_gets_the_correct_mode_suggested(mode: int, owner: int, right: int) -> None:
     assert secret_mode_for(mode, owner, user=1000) == right
 
 
-def test_secret_with_the_mode_of_an_orchestrator_is_read(tmp_path: Path) -> None:
+def test_mode_0440_on_own_secret_is_accepted_only_for_root(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     make_secret(path)
     path.chmod(0o440)
@@ -90,13 +90,13 @@ def test_secret_with_the_mode_of_an_orchestrator_is_read(tmp_path: Path) -> None
         assert ClusterKey.load(path, "demo").cluster == "demo"
 
 
-def test_missing_short_large_and_odd_secret_files_are_refused_with_the_way_out(tmp_path: Path) -> None:
+def test_invalid_secret_files_are_rejected_with_advice(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     with pytest.raises(ConfigError, match="does not exist; copy it"):
         ClusterKey.load(path, "demo")
     path.touch(mode=0o600)
     path.write_bytes(b"short\n")
-    with pytest.raises(ConfigError, match="holds 5 bytes"):
+    with pytest.raises(ConfigError, match="has 5 bytes"):
         ClusterKey.load(path, "demo")
     path.write_bytes(b"x" * (SECRET_SIZE_MAX + 1))
     with pytest.raises(ConfigError, match="right file"):
@@ -129,7 +129,7 @@ def test_printing_a_key_shows_no_secret() -> None:
         assert text == "ClusterKey(cluster='demo')"
 
 
-def test_token_opens_what_it_was_signed_for() -> None:
+def test_token_grants_its_signed_rights() -> None:
     token = sign_token(KEY, HANDLE, Rights.READ | Rights.WRITE, NOW_MS + 1)
     assert len(token) == TOKEN_SIZE == 26
     for rights in (Rights.READ, Rights.WRITE, Rights.READ | Rights.WRITE):
@@ -140,7 +140,7 @@ def test_token_opens_what_it_was_signed_for() -> None:
 def test_read_token_does_not_allow_writing() -> None:
     token = sign_token(KEY, HANDLE, Rights.READ, NOW_MS + 1)
     for rights in (Rights.WRITE, Rights.READ | Rights.WRITE):
-        with pytest.raises(TokenInvalid, match="does not allow to"):
+        with pytest.raises(TokenInvalid, match=r"does not grant .*write access"):
             check_token(KEY, token, HANDLE, rights, NOW_MS)
 
 
@@ -173,7 +173,7 @@ def test_random_tokens_and_handles_are_refused_with_a_named_error(token: bytes, 
         check_token(KEY, token, ChunkHandle(handle), Rights.READ, NOW_MS)
 
 
-def test_signing_for_something_that_is_no_handle_is_a_bug() -> None:
+def test_signing_a_malformed_handle_raises() -> None:
     with pytest.raises(ValueError, match="16 bytes"):
         sign_token(KEY, ChunkHandle(b"short"), Rights.READ, NOW_MS)
 

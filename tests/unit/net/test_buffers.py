@@ -1,4 +1,4 @@
-"""Is memory used again only when nobody can see it any more?"""
+"""Tests that `BufferPool` reuses a buffer only when nothing refers to it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ SIZE = 4 * SMALL_SIZE
 LARGE = SMALL_SIZE + 1
 
 
-def test_memory_is_used_again_once_it_was_let_go() -> None:
+def test_released_buffer_is_reused() -> None:
     pool = BufferPool(SIZE, 2)
     first = pool.take(SIZE)
     memory = first.obj
@@ -18,7 +18,7 @@ def test_memory_is_used_again_once_it_was_let_go() -> None:
     assert pool.take(LARGE).obj is memory
 
 
-def test_a_slice_that_somebody_kept_keeps_the_memory() -> None:
+def test_slice_prevents_reuse() -> None:
     pool = BufferPool(SIZE, 1)
     view = pool.take(SIZE)
     memory, kept = view.obj, view[10:20]
@@ -28,7 +28,7 @@ def test_a_slice_that_somebody_kept_keeps_the_memory() -> None:
     assert pool.take(SIZE).obj is memory
 
 
-def test_what_is_more_than_is_kept_or_larger_is_made_anew() -> None:
+def test_excess_and_oversized_buffers_are_not_pooled() -> None:
     pool = BufferPool(SIZE, 1)
     held = pool.take(SIZE)
     more = pool.take(SIZE)
@@ -40,13 +40,13 @@ def test_what_is_more_than_is_kept_or_larger_is_made_anew() -> None:
     assert len(held) == SIZE
 
 
-def test_no_more_memory_is_made_than_was_asked_for() -> None:
+def test_new_buffer_has_the_requested_size() -> None:
     pool = BufferPool(SIZE, 1)
     held = [pool.take(LARGE) for _ in range(3)]
     assert [memoryview(view.obj).nbytes for view in held] == [LARGE, LARGE, LARGE]
 
 
-def test_memory_that_is_too_small_makes_room_for_larger() -> None:
+def test_larger_buffer_replaces_a_free_smaller_one() -> None:
     pool = BufferPool(SIZE, 1)
     small = pool.take(LARGE)
     del small
@@ -56,7 +56,7 @@ def test_memory_that_is_too_small_makes_room_for_larger() -> None:
     assert pool.take(LARGE).obj is memory
 
 
-def test_little_memory_is_always_fresh() -> None:
+def test_small_buffers_bypass_the_pool() -> None:
     pool = BufferPool(SIZE, 1)
     first = pool.take(SMALL_SIZE)
     memory = first.obj

@@ -1,4 +1,4 @@
-"""Frames: what is cut from the stream is what was framed, and everything else is refused."""
+"""Tests for frame encoding, incremental parsing and the rejection of invalid frames."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def parse(data: bytes, sizes: list[int]) -> list[tuple[FrameHead, bytes]]:
 
 
 @given(code=u16, request=u64, timeout=u32, payload=st.integers(0, PAYLOAD_SIZE_MAX), header=headers)
-def test_head_survives_the_wire(code: int, request: int, timeout: int, payload: int, header: bytes) -> None:
+def test_prefix_round_trips(code: int, request: int, timeout: int, payload: int, header: bytes) -> None:
     frame = encode_frame(code, header, request_id=request, timeout_ms=timeout, payload_size=payload)
     assert len(frame) == PREFIX_SIZE + len(header)
     head = decode_prefix(frame[:PREFIX_SIZE])
@@ -42,11 +42,11 @@ def test_head_survives_the_wire(code: int, request: int, timeout: int, payload: 
     assert head.header_size == len(header)
     head.check_header(frame[PREFIX_SIZE:])
     assert whole_frame(memoryview(frame + b"more")) == (code, request, timeout, payload, header)
-    assert whole_frame(memoryview(frame)[:-1]) is None, "it is not all there"
+    assert whole_frame(memoryview(frame)[:-1]) is None, "the frame is incomplete"
 
 
 @given(bodies=st.lists(headers, max_size=4), sizes=st.lists(st.integers(0, 80), max_size=30))
-def test_frames_cut_at_any_byte_parse_alike(bodies: list[bytes], sizes: list[int]) -> None:
+def test_frames_split_at_any_byte_parse_identically(bodies: list[bytes], sizes: list[int]) -> None:
     data = b"".join(encode_frame(7, body, request_id=index) for index, body in enumerate(bodies))
     expected = [(index, body) for index, body in enumerate(bodies)]
     assert [(head.request_id, header) for head, header in FrameParser().feed(data)] == expected
@@ -54,7 +54,7 @@ def test_frames_cut_at_any_byte_parse_alike(bodies: list[bytes], sizes: list[int
 
 
 @given(code=u16, request=u64, timeout=u32, header=headers, cut=st.integers(1, 400))
-def test_a_frame_whose_header_is_whole_is_known_at_once(
+def test_fast_path_needs_the_header_but_not_the_payload(
     code: int, request: int, timeout: int, header: bytes, cut: int
 ) -> None:
     frame = encode_frame(code, header, request_id=request, timeout_ms=timeout, payload_size=cut)
@@ -78,7 +78,7 @@ def test_random_bytes_are_refused_or_wait_for_more(data: bytes, first: bool) -> 
     data = (MAGIC if first else b"") + data
     parser = FrameParser()
     try:
-        assert parser.feed(data) == []  # a CRC by chance is one in 2^32
+        assert parser.feed(data) == []  # the chance of an accidentally valid CRC is 2^-32
         assert len(data) < PREFIX_SIZE
     except ProtocolError:
         assert len(data) >= PREFIX_SIZE
@@ -86,7 +86,7 @@ def test_random_bytes_are_refused_or_wait_for_more(data: bytes, first: bool) -> 
 
 @pytest.mark.parametrize(("header", "payload"), [(HEADER_SIZE_MAX + 1, 0), (2**32 - 1, 0), (0, PAYLOAD_SIZE_MAX + 1)])
 def test_oversized_frame_is_refused_from_its_prefix_alone(header: int, payload: int) -> None:
-    with pytest.raises(FrameTooLarge, match="announced"):
+    with pytest.raises(FrameTooLarge, match="declares"):
         decode_prefix(forged_prefix(header_size=header, payload_size=payload))
 
 
@@ -96,19 +96,19 @@ def test_parser_refuses_an_oversized_frame_before_it_buffers_it() -> None:
 
 
 @given(payload_size=st.integers(0, 300), cut=st.integers(1, 200))
-def test_parser_throws_payloads_away_and_finds_the_next_frame(payload_size: int, cut: int) -> None:
+def test_parser_discards_payloads_and_finds_the_next_frame(payload_size: int, cut: int) -> None:
     data = encode_frame(1, b"one", payload_size=payload_size) + b"D" * payload_size + encode_frame(2, b"two")
     parser, frames = FrameParser(), list[tuple[int, int, bytes]]()
     for at in range(0, len(data), cut):
         assert parser.has_partial == (at not in (0, PREFIX_SIZE + 3 + payload_size))
         frames += [(head.type_code, head.payload_size, header) for head, header in parser.feed(data[at : at + cut])]
-        assert len(parser._buffer) < PREFIX_SIZE + 3  # nothing of a payload
+        assert len(parser._buffer) < PREFIX_SIZE + 3  # no payload bytes are buffered
     assert frames == [(1, payload_size, b"one"), (2, 0, b"two")]
     assert not parser.has_partial
 
 
-def test_sender_is_stopped_before_it_frames_too_much() -> None:
-    with pytest.raises(FrameTooLarge, match="ask for less"):
+def test_encoding_an_oversized_frame_raises() -> None:
+    with pytest.raises(FrameTooLarge, match="use smaller requests"):
         encode_frame(1, bytes(HEADER_SIZE_MAX + 1))
     with pytest.raises(FrameTooLarge):
         encode_frame(1, b"", payload_size=PAYLOAD_SIZE_MAX + 1)
@@ -127,12 +127,12 @@ def test_another_protocol_is_recognised_by_its_first_bytes() -> None:
         decode_prefix(b"HTTP/1.1 400 Bad Request\r\nServer: nginx\r\n"[:PREFIX_SIZE])
 
 
-def test_endless_timeout_is_capped_to_what_the_field_holds() -> None:
+def test_large_timeout_is_capped_to_32_bits() -> None:
     frame = encode_frame(1, b"", timeout_ms=2**40)
     assert decode_prefix(frame).timeout_ms == 2**32 - 1
 
 
-def test_parser_knows_whether_a_frame_is_unfinished() -> None:
+def test_parser_reports_an_incomplete_frame() -> None:
     parser, frame = FrameParser(), encode_frame(1, b"header")
     seen = [parser.has_partial]
     for cut in range(1, len(frame)):
@@ -144,7 +144,7 @@ def test_parser_knows_whether_a_frame_is_unfinished() -> None:
 
 
 def forged_prefix(*, version: int = 1, flags: int = 0, header_size: int = 0, payload_size: int = 0) -> bytes:
-    """Return a prefix whose checksum is right, whatever it says: the layout written down a second time."""
+    """Build a prefix with arbitrary fields and a valid checksum, independently of `encode_frame`."""
     import struct
 
     from dfs.checksum import crc32c

@@ -1,4 +1,4 @@
-"""Can nobody fill a process with descriptors through its local socket, and does an old writer hear that it is old?"""
+"""Tests that the local socket leaks no file descriptors, and answers retired messages with `unsupported`."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def server(tmp_path: Path) -> Iterator[LoopbackChunkServer]:
 
 
 def held_count(path: Path) -> int:
-    """How many descriptors of this process are of one file. Whatever else is open may change at any moment."""
+    """Count this process's file descriptors for one file. The total would be unstable."""
     count = 0
     for link in Path("/proc/self/fd").iterdir():
-        with suppress(FileNotFoundError):  # closed meanwhile, as that of the listing itself
+        with suppress(FileNotFoundError):  # closed in the meantime, like the listing's own descriptor
             count += link.readlink() == path
     return count
 
@@ -39,17 +39,17 @@ def held_count(path: Path) -> int:
 @pytest.fixture
 def unwanted(tmp_path: Path) -> Iterator[Path]:
     path = tmp_path / "unwanted"
-    path.write_bytes(b"nobody asked for this")
+    path.write_bytes(b"unsolicited")
     yield path
     assert held_count(path) == 0
 
 
-@pytest.mark.parametrize("at_once", [1, 2, 50])
-def test_descriptors_that_nobody_asked_for_are_closed_even_before_the_handshake(
-    server: LoopbackChunkServer, unwanted: Path, at_once: int
+@pytest.mark.parametrize("per_message", [1, 2, 50])
+def test_unsolicited_descriptors_are_closed_before_the_handshake(
+    server: LoopbackChunkServer, unwanted: Path, per_message: int
 ) -> None:
     with unwanted.open() as file:
-        rights = array.array("i", [file.fileno()] * at_once)
+        rights = array.array("i", [file.fileno()] * per_message)
         for _ in range(20):
             with socket.socket(socket.AF_UNIX) as sock, suppress(OSError):
                 sock.connect(f"\0dfs/{server.store.server_id.hex()}")
@@ -65,17 +65,17 @@ def test_a_stream_holds_one_descriptor_at_most(unwanted: Path) -> None:
     with theirs, unwanted.open() as file, closing(LocalStream(ours, "a peer")) as stream:
         for _ in range(2):
             socket.send_fds(theirs, [b"x"], [file.fileno()])
-        with pytest.raises(ProtocolError, match="before the last one was taken"):
+        with pytest.raises(ProtocolError, match="another was still pending"):
             stream.take(2, soon())
         assert stream.is_broken
-        assert held_count(unwanted) == 1, "that of this test"
+        assert held_count(unwanted) == 1, "only the test's own descriptor"
 
 
 @pytest.mark.parametrize("number", RETIRED)
-def test_an_old_question_is_answered_unsupported_and_the_door_stays_open(
+def test_retired_request_is_unsupported_and_the_connection_stays_open(
     server: LoopbackChunkServer, unwanted: Path, number: int
 ) -> None:
-    """The client of an earlier release then goes over the network."""
+    """A client of an earlier release then falls back to TCP."""
     fd = os.open(unwanted, os.O_RDONLY)
     with LocalChannel.enter(server.store.server_id, KEY, soon()) as channel:
         for _ in range(2):

@@ -1,4 +1,4 @@
-"""Messages: numbers never move, headers are validated, neighbours of another version are understood."""
+"""Tests for type code registration, header validation and compatibility between releases."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from dfs.errors import InvalidArgument, ProtocolError
 from dfs.net.messages import ErrorReply, Heartbeat, Message, Ping, Stat, StatReply, base, decode, encode, message
 
 
-def test_wire_number_cannot_be_given_twice() -> None:
-    with pytest.raises(ValueError, match="0x0002 is taken by Ping"):
+def test_type_code_cannot_be_registered_twice() -> None:
+    with pytest.raises(ValueError, match="0x0002 is already used by Ping"):
 
         @message(Ping.type_code)
         class Impostor(Message, frozen=True, array_like=True):
@@ -20,15 +20,15 @@ def test_wire_number_cannot_be_given_twice() -> None:
 
 
 @pytest.mark.parametrize("number", base.RETIRED)
-def test_a_retired_number_is_never_given_again(number: int) -> None:
-    with pytest.raises(ValueError, match=f"{number:#06x} was that of {base.RETIRED[number]}"):
+def test_retired_type_code_cannot_be_reused(number: int) -> None:
+    with pytest.raises(ValueError, match=f"{number:#06x} belonged to {base.RETIRED[number]}"):
 
         @message(number)
         class Heir(Message, frozen=True, array_like=True):
             """Never registered."""
 
 
-def test_unknown_number_is_a_protocol_error() -> None:
+def test_unknown_type_code_is_a_protocol_error() -> None:
     with pytest.raises(ProtocolError, match="0xffff"):
         decode(0xFFFF, b"\x90")
 
@@ -51,7 +51,7 @@ def test_deeply_nested_header_is_refused_without_a_crash() -> None:
     "fields",
     [
         [],  # a required field is missing
-        [5],  # of another type
+        [5],  # wrong type
         [b"bytes"],  # bytes are not text
         {"path": "/"},  # not an array
     ],
@@ -76,7 +76,7 @@ def test_field_that_an_older_version_does_not_send_takes_its_default() -> None:
     )
 
 
-def test_messages_cannot_be_changed_after_they_are_made() -> None:
+def test_messages_are_immutable() -> None:
     asked = Stat("/a")
     with pytest.raises(AttributeError):
         asked.path = "/b"  # type: ignore[misc]
@@ -88,13 +88,13 @@ def test_text_that_is_not_unicode_is_refused() -> None:
         decode(Stat.type_code, b"\x91\xa2\xff\xfe")
 
 
-def test_encoding_is_deterministic_always() -> None:
+def test_encoding_is_deterministic() -> None:
     assert encode(Ping()) == b"\x90"
     assert encode(Stat("/é")) == encode(Stat("/é")) == b"\x94\xa3/\xc3\xa9\x00\xc2\xc2"
     with pytest.raises(ProtocolError):
         decode(StatReply.type_code, encode(Ping()))
 
 
-def test_a_number_that_no_field_can_have_is_an_invalid_argument() -> None:
-    with pytest.raises(InvalidArgument, match="larger"):
+def test_integer_overflow_is_an_invalid_argument() -> None:
+    with pytest.raises(InvalidArgument, match="out of range"):
         encode(Stat("/f", 1 << 70))
