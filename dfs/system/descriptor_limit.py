@@ -1,4 +1,4 @@
-"""Let a daemon have as many open files as it may need, as far as the system allows."""
+"""Raise a daemon's limit on open files."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ log = get_logger(__name__)
 
 
 def raise_descriptor_limit(wanted: int) -> None:
-    """Allow `wanted` open files, or as many as the hard limit does; a higher limit stays."""
+    """Raise the soft RLIMIT_NOFILE to `wanted`, or to the hard limit if that is lower. Never lower it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     if soft != resource.RLIM_INFINITY and soft < allowed:

@@ -1,4 +1,4 @@
-"""How a daemon takes in what was missing at its start and has come since: its real address, or a disk."""
+"""Restart a daemon in place, to pick up an address or a disk that was unavailable at startup."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import NoReturn
 
 
 def begin_anew() -> NoReturn:
-    """Become the same program once more, with the same process number: whoever watches this process sees no end.
+    """Re-execute this program with the same arguments. The PID is kept, so a supervisor sees no exit.
 
-    All that must not be open twice has to be closed before.
+    The caller must first close everything that cannot be opened twice.
     """
-    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - this program
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - runs this same program

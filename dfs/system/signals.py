@@ -1,4 +1,4 @@
-"""Signals that mean something else for a while."""
+"""Install temporary signal handlers."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 def handled(
     handler: Callable[[int, FrameType | None], Any] | signal.Handlers, numbers: Sequence[signal.Signals] = ENDING
 ) -> Iterator[None]:
-    """Handle signals so for a while; elsewhere than in the main thread that is not possible."""
+    """Install `handler` for the duration of the context. Outside the main thread, do nothing."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    heeded = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]  # nohup stays what it is
+    heeded = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]  # respect nohup
     before = {number: signal.signal(number, handler) for number in heeded}
     try:
         yield

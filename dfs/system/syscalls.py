@@ -1,4 +1,4 @@
-"""System calls for which a Python that was built for older systems, as conda-forge's, has no function."""
+"""Wrappers for system calls that are missing from Python builds for older systems, such as conda-forge's."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import os
 import signal
 from typing import Final
 
-_PIDFD_SEND_SIGNAL: Final = 424  # system calls, with the same numbers on all processors
+_PIDFD_SEND_SIGNAL: Final = 424  # these system call numbers are the same on all supported architectures
 _PIDFD_OPEN: Final = 434
 _MFD_CLOEXEC: Final = 1  # linux/memfd.h
 
 
 def memfd_create(name: str) -> int:
-    """Return a new descriptor of empty memory, which no other program inherits."""
+    """Create an empty in-memory file and return its close-on-exec file descriptor."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, os.MFD_CLOEXEC)
     import ctypes  # noqa: PLC0415 - seldom needed
@@ -24,12 +24,12 @@ def memfd_create(name: str) -> int:
 
 
 def pidfd_open(pid: int) -> int:
-    """Return a descriptor of that process, which can be read when it has ended."""
+    """Return a pidfd for a process. It becomes readable when the process exits."""
     return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else _system_call(_PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, number: signal.Signals) -> None:
-    """Signal the process of a descriptor, and never another one that has its number by now."""
+    """Send a signal through a pidfd, which is safe against PID reuse."""
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(pidfd, number)
     else:
@@ -37,7 +37,7 @@ def pidfd_send_signal(pidfd: int, number: signal.Signals) -> None:
 
 
 def _system_call(*words: int) -> int:
-    """Ask the kernel for what this Python has no function for; raise its `OSError`."""
+    """Make a raw system call, given its number and arguments; raise `OSError` on failure."""
     import ctypes  # noqa: PLC0415 - seldom needed
 
     done = int(ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, words)))

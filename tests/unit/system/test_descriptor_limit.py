@@ -1,4 +1,4 @@
-"""Does a daemon get as many open files as the system allows, and never fewer than it had?"""
+"""Tests for raising RLIMIT_NOFILE."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Can a copy be told from the file that it was made of?"""
+"""Tests that file handles distinguish a file from its copy."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def original(tmp_path: Path) -> Path:
     path = tmp_path / "original"
     path.write_bytes(b"content")
     if not file_handle(path):
-        pytest.skip("this file system gives no handles")
+        pytest.skip("this file system does not support file handles")
     return path
 
 
@@ -25,16 +25,16 @@ def test_a_renamed_file_keeps_its_handle(original: Path) -> None:
     assert file_handle(original.rename(original.with_name("renamed"))) == before
 
 
-def test_a_copy_that_takes_the_place_of_a_removed_file_has_another_handle(original: Path) -> None:
+def test_copy_that_replaces_a_deleted_file_has_a_different_handle(original: Path) -> None:
     before, copy = file_handle(original), original.with_name("copy")
     shutil.copy2(original, copy)
     original.unlink()
-    for _ in range(100):  # the file system gives the number of the removed file again, sooner or later
+    for _ in range(100):  # the file system eventually reuses the inode number
         shutil.copy2(copy, original)
         assert file_handle(original) != before
         original.unlink()
 
 
-def test_a_missing_file_is_an_error_and_not_a_file_system_without_handles(tmp_path: Path) -> None:
+def test_missing_file_raises(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         file_handle(tmp_path / "missing")

@@ -1,4 +1,4 @@
-"""Does a program that begins anew stay the same process, with its arguments?"""
+"""Tests for restarting a daemon in place."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if "DFS_TEST_LIFE" not in os.environ:
 """
 
 
-def test_a_program_that_begins_anew_is_the_same_process_with_the_same_arguments() -> None:
+def test_reexec_keeps_the_pid_and_arguments() -> None:
     command = [sys.executable, "-P", "-c", PROGRAM, "--name", "c 1"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     first, second = done.stdout.splitlines()

@@ -1,4 +1,4 @@
-"""Do all bytes come into a file, at their place, in pieces of the size that is measured to be cheap?"""
+"""Tests for `write_at`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def fd(tmp_path: Path) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("size", [0, 1, PIECE_SIZE, PIECE_SIZE + 1, 3 * PIECE_SIZE])
-def test_all_bytes_are_written_at_their_place_in_pieces(size: int, fd: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_is_written_at_the_offset_in_bounded_pieces(size: int, fd: int, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
     pwrite = os.pwrite
 
@@ -37,7 +37,7 @@ def test_all_bytes_are_written_at_their_place_in_pieces(size: int, fd: int, monk
     assert sizes == [PIECE_SIZE] * (size // PIECE_SIZE) + [rest for rest in [size % PIECE_SIZE] if rest]
 
 
-def test_what_the_system_did_not_take_is_written_again(fd: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_writes_are_continued(fd: int, monkeypatch: pytest.MonkeyPatch) -> None:
     pwrite = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: pwrite(fd, data[: 1 + len(data) // 3], offset))
     data = os.urandom(2 * PIECE_SIZE + 5)
