@@ -1,8 +1,7 @@
-"""The wire is pinned: golden bytes for every message, and a document that says what the code does.
+"""Tests that pin the wire format to golden bytes, and keep docs/internals/wire-protocol.md up to date.
 
-After a deliberate change run `make docs`: it writes the golden frames and the tables of
-docs/internals/wire-protocol.md anew, and
-the difference shows what changed on the wire.
+After an intended change, run `make docs` to regenerate the golden frames and the tables. The diff then shows what
+changed on the wire.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from typing import Any, NewType, get_args, get_origin
 import msgspec
 import pytest
 
-import dfs.master.state.commands as _commands  # registers its numbers, too
+import dfs.master.state.commands as _commands  # registers the log-only commands
 from dfs.ids import ChunkHandle
 from dfs.net import messages, parts
 from dfs.net.auth import ClusterKey, Rights, sign_token
@@ -28,17 +27,18 @@ from dfs.net.session import NONCE_SIZE, Handshake, Role
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "data" / "golden_frames.txt"
+GOLDEN_LEVEL_2 = GOLDEN.with_name("golden_frames_level2.txt")
 DOCUMENT = ROOT / "docs" / "internals" / "wire-protocol.md"
 KEY = ClusterKey.from_secret(b"golden secret of thirty-two bytes", "demo")
 REQUEST_ID = 0x0102030405060708
 TIMEOUT_MS = 30_000
 RANGES = {
     0x00: "Any daemon",
-    0x01: "Client to master: reads",
-    0x02: "Client to master: mutations, replicated as they are",
+    0x01: "Client to master: reads, administration and locks",
+    0x02: "Client to master: mutations",
     0x03: "Chunk server to leader",
     0x04: "To a chunk server",
-    0x08: "In the replicated log only; refused at every port",
+    0x08: "In the replicated log only; rejected at every port",
 }
 
 
@@ -53,7 +53,7 @@ SHIPPED = (messages.__name__, parts.__name__, _commands.__name__)
 
 
 class Sampler:
-    """Makes one message of any type; each scalar differs from the ones before it, so that fields cannot be swapped."""
+    """Builds a sample message of any type. Scalars get distinct values, so that swapped fields are detected."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -63,7 +63,7 @@ class Sampler:
 
     def value(self, kind: Any, name: str) -> Any:
         self._count += 1
-        if get_origin(kind) is UnionType:  # of something and None
+        if get_origin(kind) is UnionType:  # X | None
             return self.value(get_args(kind)[0], name)
         if isinstance(kind, NewType):
             return bytes([self._count]) * 16
@@ -89,13 +89,13 @@ def framed(value: Message) -> bytes:
 
 
 def handshake_bytes() -> dict[str, bytes]:
-    """Both handshakes; the old one has had the same bytes since commit a39331f, which knows no other."""
+    """Return the messages of both handshakes. The old one must stay identical to that of feature level 1."""
     said: dict[str, bytes] = {}
     for name, is_old in (("handshake", True), ("handshake-with-place", False)):
         secrets = KEY.handshake_key, KEY.cluster
-        places = "127.0.0.1 7400", "m1:7400"
-        first = Handshake(Role.INITIATOR, *secrets, bytes([1]) * NONCE_SIZE, places=places, is_old=is_old)
-        second = Handshake(Role.ACCEPTOR, *secrets, bytes([2]) * NONCE_SIZE, places=places)
+        endpoints = "127.0.0.1 7400", "m1:7400"
+        first = Handshake(Role.INITIATOR, *secrets, bytes([1]) * NONCE_SIZE, endpoints=endpoints, is_old=is_old)
+        second = Handshake(Role.ACCEPTOR, *secrets, bytes([2]) * NONCE_SIZE, endpoints=endpoints)
         words = [first.start()]
         for side in (second, first):
             heard, word = words[-1], b""
@@ -114,18 +114,18 @@ def golden_now() -> dict[str, str]:
     return {name: data.hex() for name, data in named.items()}
 
 
-def golden_kept() -> dict[str, str]:
-    return dict(line.split() for line in GOLDEN.read_text().splitlines() if not line.startswith("#"))
+def golden_kept(path: Path = GOLDEN) -> dict[str, str]:
+    return dict(line.split() for line in path.read_text().splitlines() if not line.startswith("#"))
 
 
-def test_bytes_on_the_wire_are_the_golden_ones() -> None:
+def test_encoding_matches_the_golden_bytes() -> None:
     kept, now = golden_kept(), golden_now()
     changed = sorted(name for name in kept.keys() | now.keys() if kept.get(name) != now.get(name))
-    assert not changed, f"the wire changed: {changed}; if that is meant: make docs"
+    assert not changed, f"the wire changed: {changed}; if that is intended, run `make docs`"
 
 
 @pytest.mark.parametrize("cls", types(), ids=lambda cls: str(cls.__name__))
-def test_golden_frame_means_what_it_meant(cls: type[Message]) -> None:
+def test_golden_frame_decodes_to_its_sample(cls: type[Message]) -> None:
     data = bytes.fromhex(golden_kept()[f"0x{cls.type_code:04x}-{cls.__name__}"])
     head = decode_prefix(data[:PREFIX_SIZE])
     assert (head.type_code, head.request_id, head.timeout_ms) == (cls.type_code, REQUEST_ID, TIMEOUT_MS)
@@ -133,11 +133,27 @@ def test_golden_frame_means_what_it_meant(cls: type[Message]) -> None:
     assert decode(head.type_code, data[PREFIX_SIZE:]) == sample(cls)
 
 
-def test_golden_handshake_is_long_as_documented() -> None:
+def extends(new: object, old: object) -> bool:
+    """Return whether a decoded msgpack value equals `old`, apart from additional trailing array elements."""
+    if isinstance(new, list) and isinstance(old, list):
+        return len(new) >= len(old) and all(map(extends, new, old))
+    return new == old
+
+
+@pytest.mark.parametrize("name", golden_kept(GOLDEN_LEVEL_2))
+def test_level_2_frame_decodes_with_all_its_values(name: str) -> None:
+    data = bytes.fromhex(golden_kept(GOLDEN_LEVEL_2)[name])
+    head, header = decode_prefix(data[:PREFIX_SIZE]), data[PREFIX_SIZE:]
+    value = decode(head.type_code, header)
+    assert name == f"0x{value.type_code:04x}-{type(value).__name__}"
+    assert extends(msgspec.msgpack.decode(encode(value)), msgspec.msgpack.decode(header))
+
+
+def test_handshake_messages_have_the_documented_sizes() -> None:
     assert [len(data) for data in handshake_bytes().values()] == [40, 72, 32, 60, 156, 32]
 
 
-# --- the document ---------------------------------------------------------------------------------------
+# --- documentation
 
 
 def type_text(kind: Any) -> str:
@@ -181,7 +197,7 @@ def message_tables() -> str:
 def piece_table() -> str:
     pieces = sorted(Part.__subclasses__(), key=lambda cls: cls.__name__)
     rows = [f"| {row(cls)}" for cls in pieces if cls.__module__ in SHIPPED]
-    return "\n".join(["| piece | fields |", "| --- | --- |", *rows])
+    return "\n".join(["| struct | fields |", "| --- | --- |", *rows])
 
 
 def example() -> str:
@@ -201,16 +217,16 @@ GENERATED = {"messages": message_tables, "retired": retired_table, "pieces": pie
 
 
 def written(name: str, text: str) -> str:
-    """Return the document with one generated section written anew."""
+    """Return the document with one generated section regenerated."""
     pattern = re.compile(rf"(<!-- {name}: generated -->\n).*?(<!-- end of {name} -->)", re.DOTALL)
     assert pattern.search(text), f"docs/internals/wire-protocol.md has no section {name}"
     return pattern.sub(lambda match: f"{match[1]}\n{GENERATED[name]()}\n\n{match[2]}", text)
 
 
 @pytest.mark.parametrize("name", GENERATED)
-def test_document_says_what_the_code_does(name: str) -> None:
+def test_generated_section_is_up_to_date(name: str) -> None:
     text = DOCUMENT.read_text(encoding="utf-8")
-    assert written(name, text) == text, f"the section {name} is old: make docs"
+    assert written(name, text) == text, f"the section {name} is out of date; run `make docs`"
 
 
 def rewrite() -> None:
