@@ -1,11 +1,11 @@
-"""Read cluster.ini: one file that describes a whole cluster and is read by every role.
+"""Parse and validate cluster.ini, the file that describes a cluster to all nodes and clients.
 
-Here are the keys, their defaults and units, and the relations that must hold between them. Whether a configured address
-or folder exists is not looked at (but for odd names of folders: those that are there are meant so, and no daemon makes
-another).
+This module defines the keys, their defaults and units, and the constraints between them. It does not check that
+configured addresses and directories exist, with one exception: a suspicious directory name is accepted if the directory
+exists, but no daemon creates it.
 
-Every error names the file, the section and the key, and says what is allowed. What is legal but unwise (an even number
-of masters, fewer chunk servers than replicas) is kept in `ClusterConfig.warnings` for `dfs up` and the daemons to show.
+Every error names the file, the section and the key, and states what is allowed. Valid but risky settings, such as an
+even number of masters, are listed in `ClusterConfig.warnings` for `dfs up` and the daemons to report.
 """
 
 from __future__ import annotations
@@ -25,26 +25,26 @@ from dfs.errors import ConfigError
 from dfs.formatting import count_text
 from dfs.paths import configured_path, to_local
 
-# Three masters and four chunk servers on this machine, loopback only. The file is a link to the repository's.
-DEFAULT_CONFIG: Final = Path(__file__).with_name("config_default.ini")  # what `dfs up` begins a new cluster with
+# Three masters and four chunk servers on loopback. In the repository, this is a symbolic link to cluster.ini.
+DEFAULT_CONFIG: Final = Path(__file__).with_name("config_default.ini")  # the template for `dfs up`
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
 
-CONFIG_SIZE_MAX = 4 * MIB  # bytes of a cluster.ini: thousands of chunk servers fit, a wrong file does not
-MASTERS_MAX = 9  # each write waits for a majority of them; more only make it slower
-CHUNK_SERVERS_MAX = 10_000  # sections; above that one heartbeat per second each is too much for one leader
+CONFIG_SIZE_MAX = 4 * MIB  # enough for thousands of chunk servers; a larger file is not a cluster.ini
+MASTERS_MAX = 9  # each write waits for a majority, so more masters only add latency
+CHUNK_SERVERS_MAX = 10_000  # one leader cannot handle more heartbeats per second
 DATA_DIRS_MAX = 64  # disks of one chunk server
-REPLICATION_MAX = 16  # as dfs.net.messages.REPLICATION_MAX (a test holds them equal)
-SESSION_EXPIRY_MIN_S = 1200.0  # twice the time for which a client resends an unanswered call
+REPLICATION_MAX = 16  # a test checks that this equals dfs.net.messages.REPLICATION_MAX
+SESSION_EXPIRY_MIN_S = 1200.0  # twice the time for which a client retries an unanswered call
 CHUNK_SIZE_UNIT = 64 * KIB  # one checksum block
 CHUNK_SIZE_MAX = 256 * MIB  # the largest payload of a frame
-RATE_MAX = 1024 * GIB  # bytes per second; more is a slip of the pen
-DURATION_MAX_S = 3650 * 86400.0  # ten years; more is a slip of the pen
-SCRUB_RATE_MIN = 64 * KIB  # bytes per second: below that not even one block is read in a second
-TYPO_LIKENESS = 0.8  # of two words, 1.0 for equal ones: a letter or two are wrong
-ELECTION_TIMEOUT_MIN_S = 0.05  # below that a busy machine elects without end
+RATE_MAX = 1024 * GIB  # bytes per second; a higher value is a typo
+DURATION_MAX_S = 3650 * 86400.0  # ten years; a higher value is a typo
+SCRUB_RATE_MIN = 64 * KIB  # one block per second
+TYPO_LIKENESS = 0.8  # the difflib similarity above which a word counts as a typo of a known one
+ELECTION_TIMEOUT_MIN_S = 0.05  # a shorter timeout causes endless elections on a busy machine
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # of a cluster, a node, a rack
 _QUANTITY = re.compile(r"(\d{1,15}(?:\.\d{1,6})?)\s*([A-Za-z]*)", re.ASCII)
@@ -53,17 +53,17 @@ _DURATION_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 _ANY_ADDRESS = frozenset({"0.0.0.0", "::", "*"})  # noqa: S104 - refused, not bound
 _QUOTES: Final = {'"': '"', "'": "'", "“": "”", "„": "“", "‘": "’"}
-_WIDE_SPACES: Final = dict.fromkeys(map(ord, "\xa0\u2007\u2009\u202f"), " ")  # as web pages have them before units
+_WIDE_SPACES: Final = dict.fromkeys(map(ord, "\xa0\u2007\u2009\u202f"), " ")  # pasted from web pages, before units
 BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _ENCODINGS: Final = ((codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
-_NO_PATHS: Final = {  # what a text is that could be a path and was hardly meant as one
-    "an address (URI)": r"://",
+_INVALID_PATHS: Final = {  # values that are valid paths but are almost certainly mistakes
+    "a URI": r"://",
     "a variable": r"^[$%]|\$[{(]",
-    "a text with a quote on one side": r"""^["'“„‘]|["'”“’]$""",
+    "text with an unmatched quote": r"""^["'“„‘]|["'”“’]$""",
     "a list or a comment with semicolons": r";",
     "a list": r"^[\[({]",
 }
-_ODD_PATHS: Final = {  # likewise, but clusters run with such folders: used where they are there, never made
+_SUSPICIOUS_PATHS: Final = {  # also suspicious, but in use by some clusters: accepted if they exist, never created
     "a variable": r"\$[A-Za-z_]|%\(|/%",
     "a comment": r"#\s|\s//",
     "a key on an indented line": r"^(?:address|rack|metrics_address)\s*[=:]",
@@ -72,10 +72,10 @@ _ODD_PATHS: Final = {  # likewise, but clusters run with such folders: used wher
     "a pattern": r"[*?|]|\{[^}]*$|\{\w+\.\.|\[\w-\w\]",
     "a Windows path or a continued line": r"\\",
     "several paths": r"\s\.{0,2}/|[,，、]",
-    "several paths or one of another machine": r":/",
-    "a text with an invisible character": r"[\x00-\x1f\x7f-\xa0\xad\u200b\u200e\u200f\u2028-\u202f\u2060\ufeff]",
+    "several paths or a path on another machine": r":/",
+    "text with an invisible character": r"[\x00-\x1f\x7f-\xa0\xad\u200b\u200e\u200f\u2028-\u202f\u2060\ufeff]",
 }
-_NO_ADDRESS: Final = re.compile(r"[^\w.:*%\[\]-]")  # what neither a host name nor an IP address nor a port holds
+_NO_ADDRESS: Final = re.compile(r"[^\w.:*%\[\]-]")  # a character that is invalid in host:port
 _EVERY_ADDRESS: Final = re.compile(r"[0:]+|0+(?:\.0+)*")  # 0, 00.0.0.0, 0:0:0:0:0:0:0:0
 _THOUSANDS: Final = re.compile(r"([1-9]\d{0,2})\.(\d{3})(?=\D|$)(.*)", re.ASCII)
 _OCTAL: Final = re.compile(r"[\d.]*\b0+(?:[89]|[1-9]\d)[\d.]*", re.ASCII)  # resolvers read 010.0.0.1 as 8.0.0.1
@@ -87,18 +87,18 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MasterConfig:
-    """One `[master:NAME]` section. Addresses are `host:port`; they are what is bound, too."""
+    """One `[master:NAME]` section. Each address is `host:port`, and is used both to listen and to connect."""
 
     name: str
     address: str  # clients and chunk servers connect here
     raft_address: str  # the other masters connect here
     data_dir: Path
-    metrics_address: str = ""  # where monitoring reads metrics by HTTP; "" = nowhere
+    metrics_address: str = ""  # the HTTP address for metrics; "" disables them
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChunkServerConfig:
-    """One `[chunk:NAME]` section. Each data directory should be a disk of its own."""
+    """One `[chunk:NAME]` section. Each data directory should be on its own disk."""
 
     name: str
     address: str
@@ -109,7 +109,7 @@ class ChunkServerConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
-    """A whole checked cluster.ini. Durations are seconds, sizes are bytes, paths are absolute."""
+    """A validated cluster.ini. Durations are in seconds, sizes are in bytes, and paths are absolute."""
 
     source: Path
     name: str
@@ -118,39 +118,42 @@ class ClusterConfig:
     masters: tuple[MasterConfig, ...]
     chunk_servers: tuple[ChunkServerConfig, ...]
     replication: int = 3
-    replicas_min: int = 0  # a write succeeds when at least this many servers took it; 0 = two wherever there are two
+    replicas_min: int = 0  # replicas required for a write to succeed; 0 = two, or one in a single-server cluster
     chunk_size: int = 64 * MIB
-    disk_reserve: int = 1 * GIB  # free bytes that a data directory keeps; below it no new chunk is taken
+    disk_reserve: int = 1 * GIB  # a data directory with less free space accepts no new chunks
     fsync: bool = True
-    local_reads: bool = True  # whether readers on a chunk server's machine are given its open files
-    old_clients: bool = False  # whether masters go on taking clients of level 1 after the upgrade (dfs.feature_level)
+    local_reads: bool = True  # whether a chunk server passes file descriptors to clients on its machine
+    old_clients: bool = False  # whether masters accept feature level 1 clients after the upgrade
     heartbeat_interval_s: float = 1.0
     dead_after_s: float = 10.0
     repair_after_s: float = 60.0
     repair_rate: int = 100 * MIB  # bytes per second that one server may receive for repair; 0 = no limit
-    balance: bool = True  # whether the fullest servers are relieved without being asked
-    balance_rate: int = 20 * MIB  # as repair_rate, for balance
+    balance: bool = True  # whether the leader rebalances chunk servers automatically
+    balance_rate: int = 20 * MIB  # like repair_rate, for rebalancing
     trash_keep_s: float = 3 * 86400.0
     garbage_grace_s: float = 600.0
     orphan_grace_s: float = 86400.0
-    scrub_period_s: float = 14 * 86400.0  # every chunk server verifies all its replicas once in this time; 0 = never
-    scrub_rate: int = 10 * MIB  # bytes per second that it reads for that at most
+    scrub_period_s: float = 14 * 86400.0  # each replica is verified once per period; 0 = never
+    scrub_rate: int = 10 * MIB  # the scrubber's read limit in bytes per second
     session_expiry_s: float = 3600.0
     token_lifetime_s: float = 3600.0
     client_timeout_s: float = 30.0
     election_timeout_min_s: float = 0.5
     election_timeout_max_s: float = 1.0
-    misread_folders: tuple[tuple[Path, str], ...] = ()  # that are not there, and what each looks like
+    misread_folders: tuple[tuple[Path, str], ...] = ()  # suspicious missing directories, and what each resembles
     warnings: tuple[str, ...] = ()
 
-    def check_folders(self, *folders: Path) -> None:
-        """Raise `ConfigError`, before they are made, when one of them was hardly meant so. Who only reads the file, as
-        a client or a node on another machine, does not ask: the folder may be there where it is used."""
-        for folder, looks_like in self.misread_folders:
-            if folder in folders:
+    def check_folders(self, *directories: Path) -> None:
+        """Raise `ConfigError` if one of these directories is missing and has a suspicious name.
+
+        Call this before creating them. Clients and nodes on other machines do not call it, because the directory may
+        exist on the machine that uses it.
+        """
+        for directory, looks_like in self.misread_folders:
+            if directory in directories:
                 raise ConfigError(
-                    f"{self.source}: '{folder}' is not there and looks like {looks_like}; write a plain path (several"
-                    " folders: with commas), or make that folder yourself if it is meant so"
+                    f"{self.source}: '{directory}' does not exist and looks like {looks_like}; write a plain path"
+                    " (separate several with commas), or create the directory yourself if the name is intended"
                 )
 
     @property
@@ -169,13 +172,13 @@ class ClusterConfig:
 
 
 def folder_reason(error: OSError) -> str:
-    """Return why a daemon cannot use a folder of its own, and what the system's words do not tell."""
+    """Describe why a daemon cannot use one of its directories, with a hint for common causes."""
     reason = error.strerror or str(error)
     if error.errno == errno.EROFS:
-        reason += " (is the disk mounted so? Else add the folder to ReadWritePaths of the daemon's unit: see"
-        reason += " 'Machines and disks' in docs/admin/deploying.md)"
+        reason += " (if the disk is not mounted read-only, add the directory to ReadWritePaths in the daemon's unit;"
+        reason += " see 'Machines and disks' in docs/admin/deploying.md)"
     elif error.errno == errno.EACCES:
-        reason += " (it has to belong to the user that runs the daemon)"
+        reason += " (it must be owned by the user that runs the daemon)"
     return reason
 
 
@@ -196,7 +199,7 @@ def _named(source: Path, kind: str, nodes: tuple[NodeT, ...], name: str) -> Node
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes of a size such as `64 MiB`; raise `ConfigError`. A unit is required."""
+    """Parse a size such as `64 MiB` into bytes; raise `ConfigError`. The unit is required."""
     number, scale = _quantity(text, _SIZE_UNITS, "size", "64 MiB")
     size = number * scale
     if size != int(size):
@@ -205,11 +208,11 @@ def parse_size(text: str) -> int:
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds of a duration such as `10 s`; raise `ConfigError`. A unit is required."""
+    """Parse a duration such as `10 s` into seconds; raise `ConfigError`. The unit is required."""
     number, scale = _quantity(text, _DURATION_UNITS, "duration", "10 s")
     seconds = number * scale
     if seconds > DURATION_MAX_S:
-        raise ConfigError(f"the duration {text!r} is over the limit of {DURATION_MAX_S / 86400:g} d")
+        raise ConfigError(f"the duration {text!r} exceeds the limit of {DURATION_MAX_S / 86400:g} d")
     return seconds
 
 
@@ -217,7 +220,7 @@ def _quantity(text: str, units: Mapping[str, float], what: str, example: str) ->
     allowed = " ".join(units)
     match = _QUANTITY.fullmatch(text.strip())
     if match is None:
-        number = "number with a point, no comma," if "," in text else "number"
+        number = "number with a decimal point, not a comma," if "," in text else "number"
         raise ConfigError(f"{text!r} is not a {what}; write a {number} and a unit ({allowed}), for example {example}")
     number, unit = match.groups()
     if not unit:
@@ -231,7 +234,7 @@ def _quantity(text: str, units: Mapping[str, float], what: str, example: str) ->
 
 
 def parse_rate(text: str) -> int:
-    """Return the bytes per second of a rate such as `100 MiB/s`, 0 for `0` (no limit); raise `ConfigError`."""
+    """Parse a rate such as `100 MiB/s`, or `0` for no limit, into bytes per second; raise `ConfigError`."""
     size, slash, per = (part.strip() for part in text.partition("/"))
     if not slash and text.strip() == "0":
         return 0
@@ -239,25 +242,25 @@ def parse_rate(text: str) -> int:
         raise ConfigError(f"{text!r} is not a rate; write a size per second, for example 100 MiB/s, or 0 for no limit")
     rate = parse_size(size)
     if rate > RATE_MAX:
-        raise ConfigError(f"the rate {text!r} is over the limit of {RATE_MAX // GIB} GiB/s; write 0 for no limit")
+        raise ConfigError(f"the rate {text!r} exceeds the limit of {RATE_MAX // GIB} GiB/s; write 0 for no limit")
     return rate
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return (host, port) of `host:port` or `[IPv6]:port`; raise `ConfigError` that says what is wrong."""
+    """Split `host:port` or `[IPv6]:port` into host and port; raise `ConfigError` if it is malformed."""
     host, colon, port_text = address.rpartition(":")
     if not colon or not host:
-        raise _no_address(address, f"{address!r} is not an address; write host:port, for example 10.0.0.5:7401")
+        raise _address_error(address, f"{address!r} is not an address; write host:port, for example 10.0.0.5:7401")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise _no_address(
+        raise _address_error(
             address, f"the address {address!r} is ambiguous; write IPv6 in brackets, for example [::1]:7401"
         )
     if not host or any(character.isspace() or not character.isprintable() for character in host):
-        raise _no_address(address, f"the host of the address {address!r} is empty")
+        raise _address_error(address, f"the host of the address {address!r} is empty")
     if not (port_text.isascii() and port_text.isdigit() and 1 <= int(port_text[:6]) <= 65535):
-        raise _no_address(address, f"the port of the address {address!r} is not a number from 1 to 65535")
+        raise _address_error(address, f"the port of the address {address!r} is not a number from 1 to 65535")
     return host, int(port_text)
 
 
@@ -270,21 +273,21 @@ def is_loopback(host: str) -> bool:
 
 
 def way_to_start(addresses: Iterable[str], unit: str = "dfs-master@NAME") -> str:
-    """Return the command that starts the nodes at these addresses: on several machines that is systemd's."""
+    """Return the command to suggest for starting these nodes: `dfs up` on one machine, otherwise systemctl."""
     hosts = {host_of(address) for address in addresses}
     return "`dfs up`" if len(hosts) == 1 or all(map(is_loopback, hosts)) else f"`systemctl start {unit}`"
 
 
-def _no_address(address: str, reason: str) -> ConfigError:
-    """Return what is wrong with a text that is no address: a character that is never in one tells more."""
+def _address_error(address: str, reason: str) -> ConfigError:
+    """Return the error for a malformed address. An invalid character is reported in preference to `reason`."""
     if strange := _NO_ADDRESS.search(address):
-        reason = f"the address {address!r} holds {strange[0]!r}; write one host:port alone, for example 10.0.0.5:7401"
+        reason = f"the address {address!r} contains {strange[0]!r}; write one host:port only, such as 10.0.0.5:7401"
     return ConfigError(reason)
 
 
 def _node_name(text: str) -> str:
     if not NAME.fullmatch(text):
-        raise ConfigError(f"{text!r} cannot be a name; use 1 to 64 letters, digits, dots, dashes and underscores")
+        raise ConfigError(f"{text!r} is not a valid name; use 1 to 64 letters, digits, dots, dashes and underscores")
     return text
 
 
@@ -313,14 +316,14 @@ def _chunk_size(text: str) -> int:
 def _scrub_rate(text: str) -> int:
     rate = parse_rate(text) if "/" in text else parse_size(text)
     if rate < SCRUB_RATE_MIN:
-        raise ConfigError(f"{text!r} is too little; write at least 64 KiB/s, or turn scrub_period to 0 s")
+        raise ConfigError(f"{text!r} is too low; write at least 64 KiB/s, or set scrub_period to 0 s")
     return rate
 
 
 def _positive_duration(text: str) -> float:
     seconds = parse_duration(text)
     if seconds <= 0:
-        raise ConfigError(f"{text!r} must be longer than nothing")
+        raise ConfigError(f"{text!r} must be longer than 0 s")
     return seconds
 
 
@@ -355,13 +358,13 @@ _CLUSTER_PATHS = ("secret_file", "run_dir")
 
 # --- the file -------------------------------------------------------------------------------------
 
-SYSTEM_CONFIG = Path("/etc/dfs/cluster.ini")  # of a machine whose daemons systemd runs (docs/admin/deploying.md)
+SYSTEM_CONFIG = Path("/etc/dfs/cluster.ini")  # used by the systemd units (docs/admin/deploying.md)
 
 
 def find_config(explicit: str | None, environ: Mapping[str, str], cwd: Path) -> Path | None:
-    """Return the file that `--config`, then `DFS_CONFIG`, then ./cluster.ini names; None when there is none.
+    """Return the path from `--config`, else `DFS_CONFIG`, else ./cluster.ini if it exists, else None.
 
-    A file that somebody named is returned even when it is missing, so that `load_config` can say so.
+    An explicitly named file is returned even if it is missing, so that `load_config` reports the error.
     """
     for named in (explicit, environ.get("DFS_CONFIG")):
         if named:
@@ -369,12 +372,12 @@ def find_config(explicit: str | None, environ: Mapping[str, str], cwd: Path) -> 
     here = cwd / "cluster.ini"
     try:
         return here if here.is_file() else None
-    except PermissionError:  # `sudo -u alice dfs …` in root's home: what she cannot see is not meant
+    except PermissionError:  # for example `sudo -u alice dfs …` in root's home directory
         return None
 
 
 def load_config(path: Path | str) -> ClusterConfig:
-    """Return the checked configuration in `path`; raise `ConfigError` that names file, section and key."""
+    """Load and validate the configuration in `path`; raise a `ConfigError` that names file, section and key."""
     source = Path(path).absolute()
     try:
         with source.open("rb") as file:
@@ -382,7 +385,7 @@ def load_config(path: Path | str) -> ClusterConfig:
     except OSError as error:
         reason = error.strerror or error
         raise ConfigError(
-            f"cannot read the cluster configuration {source}: {reason}; name one with --config or DFS_CONFIG"
+            f"cannot read the cluster configuration {source}: {reason}; specify one with --config or DFS_CONFIG"
         ) from None
     if len(data) > CONFIG_SIZE_MAX:
         raise ConfigError(f"{source}: larger than {CONFIG_SIZE_MAX} bytes; is this a cluster.ini?")
@@ -394,7 +397,7 @@ def load_config(path: Path | str) -> ClusterConfig:
 
 
 def decode_text(data: bytes) -> str:
-    """Return the text of a file with "\\n" at the ends of lines; raise `ConfigError` that says how it must be saved."""
+    """Decode a UTF-8 or UTF-16 file and normalize its line endings; raise `ConfigError` for other encodings."""
     encoding = next((name for mark, name in _ENCODINGS if data.startswith(mark)), "utf-8-sig")
     try:
         text = data.decode(encoding)
@@ -402,13 +405,13 @@ def decode_text(data: bytes) -> str:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(f"not UTF-8 at byte {error.start} (line {line}); save it as UTF-8") from None
     if "\0" in text:
-        raise ConfigError("it holds NUL characters, as UTF-16 without a byte-order mark does; save it as UTF-8")
+        raise ConfigError("contains NUL characters, like UTF-16 without a byte-order mark; save it as UTF-8")
     text = text.replace("\r\n", "\n").replace("\r", "\n")
-    return re.sub(r"^\ufeff+", "", text, flags=re.MULTILINE)  # saved twice, or two files in one
+    return re.sub(r"^\ufeff+", "", text, flags=re.MULTILINE)  # extra BOMs from re-saving or concatenating files
 
 
 def parse_config(text: str, source: Path) -> ClusterConfig:
-    """Return the checked configuration of `text`; `source` names it in errors, its folder anchors relative paths."""
+    """Parse and validate `text`. `source` is named in errors, and relative paths start at its directory."""
     parser = configparser.ConfigParser(
         interpolation=None, default_section="\0", inline_comment_prefixes=("#",), empty_lines_in_values=False
     )
@@ -434,11 +437,11 @@ def parse_config(text: str, source: Path) -> ClusterConfig:
 def _syntax(error: configparser.Error, text: str) -> str:
     match error:
         case configparser.DuplicateSectionError():
-            return f"line {error.lineno}: the section [{error.section}] is there twice; keep one"
+            return f"line {error.lineno}: the section [{error.section}] appears twice; keep one"
         case configparser.DuplicateOptionError():
-            return f"line {error.lineno}: [{error.section}] {error.option} is there twice; keep one"
+            return f"line {error.lineno}: [{error.section}] {error.option} appears twice; keep one"
         case configparser.MissingSectionHeaderError():
-            return f"line {error.lineno}: {error.line.strip()[:80]!r} stands before any [section]"
+            return f"line {error.lineno}: {error.line.strip()[:80]!r} appears before any [section]"
         case configparser.ParsingError() if error.errors:
             line = error.errors[0][0]
             return f"line {line}: cannot read {text.splitlines()[line - 1].strip()[:80]!r}; write key = value"
@@ -446,15 +449,15 @@ def _syntax(error: configparser.Error, text: str) -> str:
 
 
 class _Reader:
-    """Turns sections into values and puts file, section and key in front of every complaint."""
+    """Converts sections to values, and prefixes every error with the file, section and key."""
 
     def __init__(self, source: Path, parser: configparser.ConfigParser) -> None:
         self._source = source
         self._parser = parser
-        self._folder = _anchor(source, _unquoted(parser.get("cluster", "secret_file", fallback="")))
-        self.unknown: list[str] = []  # what a newer program may know: told, and left out
-        self.odd: list[str] = []  # what was hardly meant so, and is taken as it stands
-        self.misread: list[tuple[Path, str]] = []  # folders that are not there, and what their names look like
+        self._base = _anchor(source, _unquoted(parser.get("cluster", "secret_file", fallback="")))
+        self.unknown: list[str] = []  # keys and sections that a newer release may define; ignored with a warning
+        self.odd: list[str] = []  # warnings about suspicious values that are used as written
+        self.misread: list[tuple[Path, str]] = []  # suspicious missing directories, and what each resembles
 
     def sections(self) -> tuple[str, list[str], list[str]]:
         """Return the [cluster] section, the master sections and the chunk sections, in the order of the file."""
@@ -537,36 +540,36 @@ class _Reader:
         try:
             return parse(text)
         except ConfigError as error:
-            raise ConfigError(f"{self._source}: [{section}] {key}: {error.message}{_slip(text)}") from None
+            raise ConfigError(f"{self._source}: [{section}] {key}: {error.message}{_syntax_hint(text)}") from None
 
     def _address(self, text: str) -> str:
         host, _ = split_address(text)
         if host in _ANY_ADDRESS:
-            raise ConfigError(f"{text!r} cannot be connected to by others; write the address that they shall use")
+            raise ConfigError(f"{text!r} is a wildcard address; write the address to which other nodes connect")
         if _OCTAL.fullmatch(host):
-            self.odd.append(f"the address {text!r} has an octal number (010 means 8); write it without the first 0")
+            self.odd.append(f"the address {text!r} has an octal number (010 means 8); remove the leading zero")
         elif _EVERY_ADDRESS.fullmatch(host):
-            self.odd.append(f"the address {text!r} means every address of its machine; write the one that others use")
+            self.odd.append(f"the address {text!r} is a wildcard address; write the one to which others connect")
         elif strange := _NO_ADDRESS.search(host):
-            self.odd.append(f"the address {text!r} holds {strange[0]!r}, which is in no host name")
+            self.odd.append(f"the address {text!r} contains {strange[0]!r}, which is invalid in a host name")
         return text
 
     def _path(self, text: str) -> Path:
         if not text or "\n" in text:
-            raise ConfigError("a path is needed, on one line")
+            raise ConfigError("expected a path on a single line")
         if text.startswith("~"):
-            raise ConfigError(f"{text!r}: ~ means another folder for every user; write the whole path")
-        # Without "..", so that equal directories compare equal.
-        path = Path(os.path.normpath(configured_path(text, self._folder)))
+            raise ConfigError(f"{text!r}: ~ is a different directory for each user; write the full path")
+        # Normalize "..", so that equal directories compare equal.
+        path = Path(os.path.normpath(configured_path(text, self._base)))
         plain = _unquoted(text)
-        unlikely, odd = _likeness(plain, _NO_PATHS), _likeness(plain, _ODD_PATHS)
-        if (plain == text and not (unlikely or odd)) or os.path.lexists(path):  # one that is in use is what was meant
+        unlikely, odd = _first_match(plain, _INVALID_PATHS), _first_match(plain, _SUSPICIOUS_PATHS)
+        if (plain == text and not (unlikely or odd)) or os.path.lexists(path):  # an existing path is intended
             return path
         if unlikely:
-            raise ConfigError(f"{text!r} looks like {unlikely}; write a plain path (several folders: with commas)")
-        path = Path(os.path.normpath(self._folder / to_local(plain)))
+            raise ConfigError(f"{text!r} looks like {unlikely}; write a plain path (separate several with commas)")
+        path = Path(os.path.normpath(self._base / to_local(plain)))
         if odd:
-            self.odd.append(f"the folder {text!r} looks like {odd}; it is used where it is there, and never made")
+            self.odd.append(f"the directory {text!r} looks like {odd}; it is used if it exists, but never created")
             self.misread.append((path, odd))
         return path
 
@@ -574,61 +577,65 @@ class _Reader:
         text = _unquoted(text) if "," in text else text
         paths = tuple(self._path(part.strip()) for part in text.replace("\n", ",").split(",") if part.strip())
         if not 1 <= len(paths) <= DATA_DIRS_MAX:
-            raise ConfigError(f"1 to {DATA_DIRS_MAX} comma-separated folders are needed, {len(paths)} are given")
+            raise ConfigError(f"expected 1 to {DATA_DIRS_MAX} comma-separated directories, got {len(paths)}")
         return paths
 
 
 def _anchor(source: Path, secret_file: str) -> Path:
-    """Return where relative paths start: at the file, or at the one behind a link if only that has the secret there."""
+    """Return the base directory for relative paths.
+
+    It is the directory of `source`, unless `source` is a symbolic link and the secret exists only relative to its
+    target.
+    """
     real = Path(os.path.realpath(source)) if source.is_symlink() else source
     secret_file = to_local(secret_file)
     try:
         is_there = not (source.parent / secret_file).exists() and (real.parent / secret_file).exists()
-    except OSError:  # a folder that this user may not enter
+    except OSError:  # no permission to search the directory
         return source.parent
     return real.parent if is_there else source.parent
 
 
-def _slip(text: str) -> str:
-    """Return what may be wrong with the line of a refused value; empty when nothing strikes."""
+def _syntax_hint(text: str) -> str:
+    """Return a hint about a likely syntax mistake in a rejected value, or ""."""
     if text[:1] in _QUOTES and _QUOTES[text[0]] not in text[1:]:
-        return "; its quote has no other end, or a # within quotes began a comment"
+        return "; a quote is unmatched, or a # within quotes started a comment"
     if "\n" in text:
-        return "; an indented line belongs to the one above it"
+        return "; an indented line continues the previous line"
     return "; a comment begins with a space and #" if re.search(r"[;#]|\s//", text) else ""
 
 
 def _unquoted(text: str) -> str:
-    """Return a value without the quotes around all of it."""
+    """Remove one pair of quotes that encloses the whole value."""
     end = _QUOTES.get(text[:1])
     if end is None or len(text) < 2 or text[-1] != end or end in text[1:-1]:
         return text
     return text[1:-1].strip()
 
 
-def _likeness(text: str, patterns: Mapping[str, str]) -> str:
-    """Return what a text looks like; empty when it is like none of them."""
+def _first_match(text: str, patterns: Mapping[str, str]) -> str:
+    """Return the name of the first pattern that matches `text`, or ""."""
     return next((what for what, pattern in patterns.items() if re.search(pattern, text)), "")
 
 
 def _did_you_mean(word: str, known: Iterable[str]) -> str:
-    """Return a hint when `word` is a known one with a slip of the pen, not one of a newer program."""
+    """Return a "did you mean" hint if `word` looks like a typo of a known word, otherwise ""."""
     by_lower = {name.lower(): name for name in known}
     close = difflib.get_close_matches(word.lower(), list(by_lower), n=1, cutoff=TYPO_LIKENESS)
     return f"; did you mean {by_lower[close[0]]!r}?" if close else ""
 
 
-# --- relations ------------------------------------------------------------------------------------
+# --- constraints ----------------------------------------------------------------------------------
 
 
 def _check_times(config: ClusterConfig) -> None:
-    """Raise `ConfigError` for values that are fine alone and impossible together."""
+    """Raise `ConfigError` for values that are valid individually but inconsistent with each other."""
     rules = (
         (config.replicas_min <= config.replication, "replicas_min", "must not be more than replication"),
         (
             config.dead_after_s >= 2 * config.heartbeat_interval_s,
             "dead_after",
-            "must be at least twice heartbeat_interval: one late heartbeat is not a death",
+            "must be at least twice heartbeat_interval, or one late heartbeat marks a server as dead",
         ),
         (config.repair_after_s >= config.dead_after_s, "repair_after", "must not be less than dead_after"),
         (
@@ -649,7 +656,7 @@ def _check_times(config: ClusterConfig) -> None:
         (
             config.session_expiry_s > max(config.client_timeout_s, SESSION_EXPIRY_MIN_S),
             "session_expiry",
-            f"must be more than client_timeout and {SESSION_EXPIRY_MIN_S:g} s, or a resent call could be applied twice",
+            f"must be more than client_timeout and {SESSION_EXPIRY_MIN_S:g} s, or a retry could be applied twice",
         ),
         (
             config.orphan_grace_s >= config.token_lifetime_s,
@@ -657,16 +664,16 @@ def _check_times(config: ClusterConfig) -> None:
             "must not be less than token_lifetime, or chunks could be removed while they are written",
         ),
     )
-    for holds, key, complaint in rules:
+    for holds, key, problem in rules:
         if not holds:
-            raise ConfigError(f"{config.source}: [cluster] {key} {complaint}")
+            raise ConfigError(f"{config.source}: [cluster] {key} {problem}")
 
 
 def _check_nodes(config: ClusterConfig) -> None:
-    """Raise `ConfigError` when two nodes want the same name, address or folder."""
+    """Raise `ConfigError` if two nodes use the same name, address or directory."""
     names: dict[str, str] = {}
     addresses: dict[tuple[str, int], str] = {}
-    folders: dict[tuple[str, Path], str] = {}
+    directories: dict[tuple[str, Path], str] = {}
 
     def claim(taken: dict[T, str], thing: T, section: str, key: str, shown: object) -> None:
         if thing in taken:
@@ -683,20 +690,20 @@ def _check_nodes(config: ClusterConfig) -> None:
         claim_address(master.raft_address, section, "raft_address")
         if master.metrics_address:
             claim_address(master.metrics_address, section, "metrics_address")
-        claim(folders, (_endpoint(master.address)[0], master.data_dir), section, "data_dir", master.data_dir)
+        claim(directories, (_endpoint(master.address)[0], master.data_dir), section, "data_dir", master.data_dir)
     for server in config.chunk_servers:
         section = f"chunk:{server.name}"
         claim(names, server.name, section, "name", server.name)
         claim_address(server.address, section, "address")
         if server.metrics_address:
             claim_address(server.metrics_address, section, "metrics_address")
-        for folder in server.data_dirs:  # the same folder on two hosts is two folders
-            claim(folders, (_endpoint(server.address)[0], folder), section, "data_dirs", folder)
+        for directory in server.data_dirs:  # different hosts may use the same path
+            claim(directories, (_endpoint(server.address)[0], directory), section, "data_dirs", directory)
 
 
 def _endpoint(address: str) -> tuple[str, int]:
     host, port = split_address(address)
-    host = host.lower().rstrip(".")  # a final dot means the same host
+    host = host.lower().rstrip(".")  # a trailing dot names the same host
     return ("127.0.0.1" if host in ("localhost", "::1") else host), port
 
 
@@ -707,7 +714,7 @@ def _with_warnings(config: ClusterConfig, reader: _Reader) -> ClusterConfig:
             f"{config.source}: [cluster] replicas_min = {config.replicas_min} can never be reached with"
             f" {count_text(servers, '[chunk:…] section')}; lower it or add chunk servers"
         )
-    unknown = "is not known to this program and has no effect: of a newer one, or misspelt"
+    unknown = "is not known and is ignored; it is misspelt or belongs to a newer release"
     found = [*(f"{what} {unknown}" for what in reader.unknown), *reader.odd]
     if masters % 2 == 0:
         found.append(f"{masters} masters survive no more failures than {masters - 1}; use an odd number")
@@ -718,11 +725,11 @@ def _with_warnings(config: ClusterConfig, reader: _Reader) -> ClusterConfig:
         )
     if config.replicas_min == 1 < min(servers, config.replication):
         found.append(
-            "replicas_min = 1: while servers are missing, files are stored on one machine alone, and are lost with it;"
-            " remove the line, and two must take them"
+            "replicas_min = 1: while servers are down, a file may be stored on only one machine and be lost with it;"
+            " remove the line to require two replicas"
         )
     if not config.fsync:
-        found.append("fsync = no: a power cut may lose acknowledged writes")
+        found.append("fsync = no: a power failure may lose acknowledged writes")
     if not found:
         return config
     return replace(

@@ -1,4 +1,4 @@
-"""cluster.ini: what is read, and how every mistake is told."""
+"""Tests for parsing cluster.ini and for its error messages."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_default_describes_three_masters_and_four_chunk_servers_on_loopback() ->
     assert cluster.warnings == ()
 
 
-def test_default_text_says_the_same_as_the_defaults_of_the_class() -> None:
+def test_default_file_matches_the_class_defaults() -> None:
     cluster = parse_config(DEFAULT, SOURCE)
     bare = "\n".join(
         line
@@ -65,7 +65,7 @@ def test_a_name_may_look_like_a_number() -> None:
     assert (cluster.name, cluster.warnings) == ("2.026", ())
 
 
-def test_relative_paths_start_at_the_folder_of_the_file() -> None:
+def test_relative_paths_start_at_the_files_directory() -> None:
     cluster = parse_config(changed("dfs-data/m1", "/var/lib/dfs/m1"), SOURCE)
     assert cluster.master("m1").data_dir == Path("/var/lib/dfs/m1")
     assert cluster.master("m2").data_dir == Path("/etc/dfs/dfs-data/m2")
@@ -86,9 +86,9 @@ def test_several_data_directories_are_read_from_one_line_or_several() -> None:
         ("64 MiB ", "100 KiB ", ("[cluster]", "chunk_size", "multiple of 64 KiB")),
         ("64 MiB ", "1 GiB ", ("[cluster]", "chunk_size", "256 MiB")),
         ("dead_after", "dead_aftr", ("[cluster]", "'dead_aftr'", "did you mean 'dead_after'")),
-        ("dfs-data/m2", "file:///srv/m2", ("[master:m2]", "data_dir", "an address (URI)", "plain path")),
+        ("dfs-data/m2", "file:///srv/m2", ("[master:m2]", "data_dir", "a URI", "plain path")),
         ("dfs-data/m2", "$HOME/m2", ("[master:m2]", "data_dir", "a variable")),
-        ("dfs-data/m2", '"/srv/m2', ("[master:m2]", "data_dir", "quote on one side")),
+        ("dfs-data/m2", '"/srv/m2', ("[master:m2]", "data_dir", "unmatched quote")),
         ("dfs-data/c1", "/disk1;/disk2", ("[chunk:c1]", "data_dirs", "semicolons", "with commas")),
         ("dfs-data/c1", "[/disk1, /disk2]", ("[chunk:c1]", "data_dirs", "a list")),
         ("[chunk:c1]", "[chnk:c1]", ("[chnk:c1]", "did you mean 'chunk'")),
@@ -103,13 +103,13 @@ def test_several_data_directories_are_read_from_one_line_or_several() -> None:
         ("127.0.0.1:7402", "127.0.0.1:7401", ("[master:m2]", "address", "already taken by [master:m1] address")),
         ("127.0.0.1:7402", "127.0.0.1.:7401", ("[master:m2]", "already taken by [master:m1] address")),
         ("127.0.0.1:7421", "localhost:7411", ("[chunk:c1]", "already taken by [master:m1] raft_address")),
-        ("127.0.0.1:7402", "0.0.0.0:7402", ("[master:m2]", "address", "cannot be connected to")),
+        ("127.0.0.1:7402", "0.0.0.0:7402", ("[master:m2]", "address", "wildcard address")),
         ("127.0.0.1:7402", "127.0.0.1", ("[master:m2]", "address", "host:port")),
-        ("127.0.0.1:7402", "http://127.0.0.1:7402", ("[master:m2]", "address", "'/'", "host:port alone")),
+        ("127.0.0.1:7402", "http://127.0.0.1:7402", ("[master:m2]", "address", "'/'", "host:port only")),
         ("127.0.0.1:7402", "127.0.0.1:7402, 10.0.0.2:7402", ("[master:m2]", "address", "','", "one host:port")),
         ("127.0.0.1:7402", "127.0.0.1:99999", ("[master:m2]", "address", "1 to 65535")),
         ("dfs-data/m2", "dfs-data/c1/../m1", ("[master:m2]", "data_dir", "already taken by [master:m1]")),
-        ("dfs-data/c1", "~/c1", ("[chunk:c1]", "data_dirs", "whole path")),
+        ("dfs-data/c1", "~/c1", ("[chunk:c1]", "data_dirs", "full path")),
         ("dfs-data/c1", "", ("[chunk:c1]", "data_dirs", "1 to 64")),
         ("replication = 3 ", "replication = 0 ", ("[cluster]", "replication", "from 1 to 16")),
         ("replication = 3 ", "replication = drei ", ("[cluster]", "replication", "'drei'")),
@@ -118,7 +118,11 @@ def test_several_data_directories_are_read_from_one_line_or_several() -> None:
         ("replication = 3 ", "replication = 3 // copies ", ("[cluster]", "replication", "a comment begins with")),
         ("64 MiB ", "64 MiB\n  disk_reserve = 1 GiB ", ("[cluster]", "chunk_size", "an indented line")),
         ("dfs-data/m2", "dfs-data/m2\n  metrics_address = h:1", ("[master:m2]", "data_dir", "an indented line")),
-        ("disk_reserve = 1 GiB", "disk_reserve = 1,5 GiB", ("[cluster]", "disk_reserve", "a point, no comma")),
+        (
+            "disk_reserve = 1 GiB",
+            "disk_reserve = 1,5 GiB",
+            ("[cluster]", "disk_reserve", "a decimal point, not a comma"),
+        ),
         ("fsync = yes", "fsync = maybe", ("[cluster]", "fsync", "'maybe'")),
         ("# replicas_min = 2", "replicas_min = 4", ("[cluster]", "replicas_min", "replication")),
         ("dead_after = 10 s ", "dead_after = 1 s ", ("[cluster]", "dead_after", "heartbeat_interval")),
@@ -139,7 +143,7 @@ def test_several_data_directories_are_read_from_one_line_or_several() -> None:
         ("name = dfs", "name = dfs\nwhat is this", ("cannot read 'what is this';", "key = value")),
     ],
 )
-def test_mistake_is_told_with_file_section_key_and_remedy(old: str, new: str, words: tuple[str, ...]) -> None:
+def test_error_names_file_section_key_and_remedy(old: str, new: str, words: tuple[str, ...]) -> None:
     message = complaint(changed(old, new))
     assert message.startswith(f"{SOURCE}: ")
     assert "\n" not in message
@@ -151,21 +155,21 @@ def test_cluster_without_masters_is_refused() -> None:
     assert "no sections [master:NAME]" in complaint("[cluster]\nname=x\nsecret_file=s\nrun_dir=r\n")
 
 
-def test_minimum_of_replicas_that_no_server_count_reaches_is_refused() -> None:
+def test_unreachable_replicas_min_is_rejected() -> None:
     head, _, _ = DEFAULT.partition("[chunk:c2]")
     assert "can never be reached" in complaint(head.replace("# replicas_min = 2", "replicas_min = 2"))
 
 
-def test_two_servers_must_take_a_write_unless_somebody_says_otherwise() -> None:
+def test_replicas_min_defaults_to_automatic() -> None:
     assert parse_config(DEFAULT, SOURCE).replicas_min == 0
     for text, count in (("0", 0), ("1", 1), ("3", 3)):
         assert parse_config(changed("# replicas_min = 2 ", f"replicas_min = {text} "), SOURCE).replicas_min == count
 
 
-def test_single_copies_are_allowed_with_a_warning_where_two_are_possible() -> None:
+def test_replicas_min_1_warns_if_two_replicas_are_possible() -> None:
     single = changed("# replicas_min = 2 ", "replicas_min = 1 ")
     (warning,) = parse_config(single, SOURCE).warnings
-    assert "one machine alone" in warning
+    assert "only one machine" in warning
     assert "remove the line" in warning
     of_one = single.partition("[chunk:c2]")[0].replace("replication = 3", "replication = 1")
     assert parse_config(of_one, SOURCE).warnings == ()
@@ -188,37 +192,37 @@ def test_single_copies_are_allowed_with_a_warning_where_two_are_possible() -> No
         ("dfs-data/c1", "/disk{1,2}/dfs", "a pattern"),
         ("dfs-data/c1", "/disk[1-2]/dfs", "a pattern"),
         ("dfs-data/m2", "/disk1,/disk2", "several paths"),
-        ("dfs-data/m2", "<folder>/m2", "a placeholder"),
+        ("dfs-data/m2", "<directory>/m2", "a placeholder"),
         ("dfs-data/c1\n", "dfs-data/c1\n  ", "a key on an indented line"),
         ("dfs-data/c1", "\n  - /disk1\n  - /disk2", "a list"),
         ("127.0.0.1:7402", "010.000.000.002:7402", "octal"),
-        ("127.0.0.1:7402", "0:7402", "every address of its machine"),
-        ("127.0.0.1:7402", "[0:0:0:0:0:0:0:0]:7402", "every address of its machine"),
+        ("127.0.0.1:7402", "0:7402", "wildcard address"),
+        ("127.0.0.1:7402", "[0:0:0:0:0:0:0:0]:7402", "wildcard address"),
         ("disk_reserve = 1 GiB", "disk_reserve = 1.500 GiB", "disk_reserve: 1.500 GiB is 1.5 GiB, not 1500"),
-        ("127.0.0.1:7402", "node+2:7402", "'+', which is in no host name"),
+        ("127.0.0.1:7402", "node+2:7402", "'+', which is invalid in a host name"),
     ],
 )
-def test_what_was_hardly_meant_so_is_warned_of_and_never_made(old: str, new: str, words: str) -> None:
+def test_suspicious_value_warns_and_its_directory_is_not_created(old: str, new: str, words: str) -> None:
     cluster = parse_config(changed(old, new), SOURCE)
     assert words in cluster.warnings[0]
     cluster.check_folders(cluster.masters[0].data_dir)
-    folders = [master.data_dir for master in cluster.masters]
-    folders += [folder for server in cluster.chunk_servers for folder in server.data_dirs]
+    directories = [master.data_dir for master in cluster.masters]
+    directories += [directory for server in cluster.chunk_servers for directory in server.data_dirs]
     if "dfs-data" in old:
         with pytest.raises(ConfigError, match=words):
-            cluster.check_folders(*folders)
+            cluster.check_folders(*directories)
 
 
-def test_a_folder_with_an_odd_name_is_used_where_somebody_made_it(tmp_path: Path) -> None:
-    folder = tmp_path / "nas:" / "m2"
+def test_suspicious_directory_is_accepted_once_it_exists(tmp_path: Path) -> None:
+    directory = tmp_path / "nas:" / "m2"
     text = changed("dfs-data/m2", "nas:/m2")
-    with pytest.raises(ConfigError, match="make that folder yourself"):
-        parse_config(text, tmp_path / "cluster.ini").check_folders(folder)
-    folder.mkdir(parents=True)
-    parse_config(text, tmp_path / "cluster.ini").check_folders(folder)
+    with pytest.raises(ConfigError, match="create the directory yourself"):
+        parse_config(text, tmp_path / "cluster.ini").check_folders(directory)
+    directory.mkdir(parents=True)
+    parse_config(text, tmp_path / "cluster.ini").check_folders(directory)
 
 
-def test_neither_a_daemon_nor_up_makes_a_folder_that_was_hardly_meant_so(tmp_path: Path) -> None:
+def test_daemons_and_up_do_not_create_a_suspicious_directory(tmp_path: Path) -> None:
     text = changed("dfs-data/m1", "disk1 /disk2").replace("dfs-data/c1", "disk3:/disk4")
     config = parse_config(text, tmp_path / "cluster.ini")
     for start in (
@@ -232,30 +236,30 @@ def test_neither_a_daemon_nor_up_makes_a_folder_that_was_hardly_meant_so(tmp_pat
 
 
 @pytest.mark.parametrize("part", ["", "raft/log", "raft/checkpoints"])
-def test_a_master_never_takes_a_folder_that_it_cannot_read_for_an_empty_one(
+def test_master_does_not_treat_an_unreadable_directory_as_empty(
     part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, entries_of = parse_config(DEFAULT, tmp_path / "cluster.ini").masters[0], Path.iterdir
     broken = master.data_dir / part
 
-    def iterdir(folder: Path) -> Iterator[Path]:
-        if folder == broken:
-            raise OSError(errno.EIO, os.strerror(errno.EIO), str(folder))
-        return entries_of(folder)
+    def iterdir(directory: Path) -> Iterator[Path]:
+        if directory == broken:
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(directory))
+        return entries_of(directory)
 
     monkeypatch.setattr(Path, "iterdir", iterdir)
     with pytest.raises(OSError, match="Input/output error"):
         master_daemon._check_folder(master)
 
 
-def test_unwise_settings_are_warned_of_and_accepted() -> None:
+def test_risky_settings_are_accepted_with_warnings() -> None:
     text = changed("fsync = yes", "fsync = no").partition("[chunk:c3]")[0]
     text = text.replace(
         "[master:m3]\naddress = 127.0.0.1:7403\nraft_address = 127.0.0.1:7413\ndata_dir = dfs-data/m3", ""
     )
     cluster = parse_config(text, SOURCE)
     assert len(cluster.warnings) == 3
-    for warning, words in zip(cluster.warnings, ("odd number", "only 2 chunk servers", "power cut"), strict=True):
+    for warning, words in zip(cluster.warnings, ("odd number", "only 2 chunk servers", "power failure"), strict=True):
         assert words in warning
 
 
@@ -263,7 +267,7 @@ def test_unwise_settings_are_warned_of_and_accepted() -> None:
     ("encoding", "newline"),
     [("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "\r"), ("utf-8", "\r\n"), ("utf-16", "\n")],
 )
-def test_a_file_is_read_however_an_editor_saved_it(tmp_path: Path, encoding: str, newline: str) -> None:
+def test_common_encodings_and_line_endings_are_accepted(tmp_path: Path, encoding: str, newline: str) -> None:
     path = tmp_path / "cluster.ini"
     path.write_text(DEFAULT, "utf-8")
     clean = load_config(path)
@@ -271,23 +275,23 @@ def test_a_file_is_read_however_an_editor_saved_it(tmp_path: Path, encoding: str
     assert load_config(path) == clean
 
 
-def test_marks_and_spaces_that_nobody_sees_change_nothing(tmp_path: Path) -> None:
+def test_boms_and_non_breaking_spaces_are_ignored(tmp_path: Path) -> None:
     path = tmp_path / "cluster.ini"
     path.write_text(DEFAULT, "utf-8")
     clean = load_config(path)
     for text in (
-        "\ufeff\ufeff" + DEFAULT,  # saved twice by a program that puts one before what is there
-        DEFAULT.replace("[chunk:c1]", "\ufeff[chunk:c1]"),  # two files in one
+        "\ufeff\ufeff" + DEFAULT,  # saved twice by an editor that prepends a BOM
+        DEFAULT.replace("[chunk:c1]", "\ufeff[chunk:c1]"),  # two concatenated files
         DEFAULT.replace(" = ", "\xa0=\xa0").replace(" MiB", "\xa0MiB").replace(" s ", "\u202fs "),
     ):
         path.write_text(text, "utf-8")
         assert load_config(path) == clean
 
 
-def test_a_linked_file_means_the_folder_that_has_its_secret(tmp_path: Path) -> None:
+def test_symlinked_file_uses_the_directory_with_the_secret(tmp_path: Path) -> None:
     real, link = tmp_path / "there" / "cluster.ini", tmp_path / "here" / "cluster.ini"
-    for folder in (real.parent, link.parent):
-        (folder / "dfs-data").mkdir(parents=True)
+    for directory in (real.parent, link.parent):
+        (directory / "dfs-data").mkdir(parents=True)
     real.write_text(DEFAULT, "utf-8")
     link.symlink_to(real)
     assert load_config(link).run_dir == link.parent / "dfs-data/run"
@@ -301,7 +305,7 @@ def test_a_linked_file_means_the_folder_that_has_its_secret(tmp_path: Path) -> N
     ("data", "words"),
     [("# für uns\n".encode("latin-1"), "save it as UTF-8"), ("[cluster]\n".encode("utf-16-le"), "byte-order mark")],
 )
-def test_a_file_that_cannot_be_read_is_told_with_the_cause(tmp_path: Path, data: bytes, words: str) -> None:
+def test_undecodable_file_error_gives_the_cause(tmp_path: Path, data: bytes, words: str) -> None:
     (tmp_path / "cluster.ini").write_bytes(data)
     with pytest.raises(ConfigError, match=words):
         load_config(tmp_path / "cluster.ini")
@@ -319,13 +323,13 @@ def test_quotes_around_values_change_nothing() -> None:
         )
 
 
-def test_a_folder_with_an_odd_name_that_is_there_is_used(tmp_path: Path) -> None:
+def test_existing_directory_with_quotes_in_its_name_is_used(tmp_path: Path) -> None:
     odd = tmp_path / '"m1"'
     odd.mkdir()
     assert parse_config(changed("dfs-data/m1", '"m1"'), tmp_path / "cluster.ini").masters[0].data_dir == odd
 
 
-def test_what_a_newer_program_may_know_is_a_warning() -> None:
+def test_unknown_keys_and_sections_are_warnings() -> None:
     text = changed("name = dfs\n", "name = dfs\nencryption = tls\n") + "[gateway:g1]\naddress = 127.0.0.1:7500\n"
     cluster = parse_config(text, SOURCE)
     assert [warning.partition(" is not known")[0] for warning in cluster.warnings] == [
@@ -334,7 +338,7 @@ def test_what_a_newer_program_may_know_is_a_warning() -> None:
     ]
 
 
-def test_unknown_node_is_told_with_the_known_names() -> None:
+def test_unknown_node_error_lists_the_known_names() -> None:
     cluster = parse_config(DEFAULT, SOURCE)
     with pytest.raises(ConfigError, match=r"\[master:m4\]; known names: m1, m2, m3"):
         cluster.master("m4")
@@ -342,7 +346,7 @@ def test_unknown_node_is_told_with_the_known_names() -> None:
         cluster.chunk_server("m1")
 
 
-def test_named_file_wins_over_the_environment_and_that_over_the_folder(tmp_path: Path) -> None:
+def test_option_overrides_environment_overrides_working_directory(tmp_path: Path) -> None:
     assert find_config(None, {}, tmp_path) is None
     (tmp_path / "cluster.ini").write_text(DEFAULT)
     assert find_config(None, {}, tmp_path) == tmp_path / "cluster.ini"
@@ -350,7 +354,7 @@ def test_named_file_wins_over_the_environment_and_that_over_the_folder(tmp_path:
     assert find_config("/a/b.ini", {"DFS_CONFIG": "other.ini"}, tmp_path) == Path("/a/b.ini")
 
 
-def test_a_folder_that_this_user_may_not_enter_has_no_configuration_for_him(tmp_path: Path) -> None:
+def test_inaccessible_working_directory_has_no_config(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir()
     (closed / "cluster.ini").write_text(DEFAULT)
@@ -401,24 +405,24 @@ def test_duration_without_number_or_unit_is_refused(text: str) -> None:
         parse_duration(text)
 
 
-def test_ipv6_addresses_stand_in_brackets() -> None:
+def test_ipv6_addresses_need_brackets() -> None:
     assert split_address("[::1]:7401") == ("::1", 7401)
     with pytest.raises(ConfigError, match="brackets"):
         split_address("::1:7401")
 
 
-def test_limits_agree_with_those_of_the_wire() -> None:
+def test_limits_match_the_wire_protocol() -> None:
     assert config.REPLICATION_MAX == messages.REPLICATION_MAX
     assert config.CHUNK_SIZE_MAX == frames.PAYLOAD_SIZE_MAX
 
 
 @pytest.mark.parametrize("text", ["10 MiB", "10 MiB/s", "10 MiB / s"])
-def test_a_scrub_rate_is_written_as_the_other_rates_or_as_it_was_before(text: str) -> None:
+def test_scrub_rate_accepts_a_rate_or_a_size(text: str) -> None:
     changed = DEFAULT.replace("scrub_rate = 10 MiB/s ", f"scrub_rate = {text} ")
     assert parse_config(changed, SOURCE).scrub_rate == 10 * 1024 * 1024
 
 
 @pytest.mark.parametrize("typed", ["Replication", "REPLICATION", "replicaton"])
-def test_a_key_in_other_letters_is_refused_and_never_left_out(typed: str) -> None:
+def test_miscapitalized_or_misspelt_key_is_an_error(typed: str) -> None:
     with pytest.raises(ConfigError, match="did you mean 'replication'"):
         parse_config(DEFAULT.replace("\nreplication", f"\n{typed}", 1), Path("/x/cluster.ini"))

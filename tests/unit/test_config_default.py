@@ -1,4 +1,4 @@
-"""Is there one default cluster.ini, in the repository and in what is installed from it?"""
+"""Tests that the installed default configuration is the repository's cluster.ini."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dfs.config import DEFAULT_CONFIG
 ROOT = Path(__file__).parents[2]
 
 
-def test_a_wheel_brings_the_cluster_ini_of_the_repository_as_the_default(tmp_path: Path) -> None:
+def test_wheel_contains_the_repositorys_cluster_ini(tmp_path: Path) -> None:
     default = (ROOT / "cluster.ini").read_bytes()
     assert DEFAULT_CONFIG.read_text("utf-8").encode() == default
     program = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"

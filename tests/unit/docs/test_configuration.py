@@ -1,5 +1,4 @@
-"""Does docs/reference/configuration.md name every key of cluster.ini and of the settings, with its
-true default and range?"""
+"""Tests that docs/reference/configuration.md lists every key with its actual default and range."""
 
 from __future__ import annotations
 
@@ -47,7 +46,7 @@ Row = list[str]
 
 
 def rows(heading: str) -> dict[str, Row]:
-    """Return the rows of the first table below a heading by what stands in their first cell, that left out."""
+    """Return the first table below a heading, as a map from each row's first cell to its other cells."""
     section = DOCUMENT.read_text("utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     table = re.search(r"(?:^\|.*\n)+", section, re.MULTILINE)
     assert table, heading
@@ -56,7 +55,7 @@ def rows(heading: str) -> dict[str, Row]:
 
 
 def complaint(line: str) -> str:
-    """Return what is said of a cluster.ini with this line; "" when it is taken."""
+    """Return the error for a cluster.ini with this line, or "" if it is accepted."""
     try:
         parse_config(SMALLEST.format(line=line), Path("/cluster.ini"))
     except ConfigError as error:
@@ -65,12 +64,12 @@ def complaint(line: str) -> str:
 
 
 def is_refused_alone(key: str, value: str) -> bool:
-    """Whether the value is impossible whatever the others are."""
+    """Return whether the value is invalid regardless of the other keys."""
     return f"[cluster] {key}: " in complaint(f"{key} = {value}")
 
 
 def fields(config: type, *left_out: str) -> dict[str, object]:
-    """Return the default of each key that a section may have; `MISSING` when it must be there."""
+    """Return the default of each key of a section, or `MISSING` for a required key."""
     return {
         field.name.removesuffix("_s"): field.default
         for field in dataclasses.fields(config)
@@ -100,27 +99,27 @@ def check_defaults(shown: dict[str, Row], defaults: dict[str, object]) -> None:
             assert value_of(cell, default) == default, key
 
 
-def test_every_key_of_the_cluster_stands_there_with_its_default() -> None:
+def test_every_cluster_key_is_documented_with_its_default() -> None:
     no_keys = ("source", "masters", "chunk_servers", "misread_folders", "warnings")
     check_defaults(rows("`[cluster]`"), fields(ClusterConfig, *no_keys))
 
 
-def test_every_key_of_a_node_stands_there_with_its_default() -> None:
+def test_every_node_key_is_documented_with_its_default() -> None:
     check_defaults(rows("`[master:NAME]`"), fields(MasterConfig, "name"))
     check_defaults(rows("`[chunk:NAME]`"), fields(ChunkServerConfig, "name"))
 
 
-def test_every_setting_of_a_user_stands_there_with_its_default() -> None:
+def test_every_user_setting_is_documented_with_its_default() -> None:
     defaults = Settings()
     shown = rows("Your settings")
-    assert sorted(shown) == sorted(set(KEYS) - {"previous_cwd"})  # that one belongs to `dfs cd -`
+    assert sorted(shown) == sorted(set(KEYS) - {"previous_cwd"})  # internal to `dfs cd -`
     for key, cells in shown.items():
         default = getattr(defaults, key)
         assert cells[0] == (str(default) if type(default) in (str, int) else WRITTEN[default]), key
 
 
 @pytest.mark.parametrize("key", rows("`[cluster]`"))
-def test_a_range_is_taken_to_its_ends_and_no_further(key: str) -> None:
+def test_documented_range_is_exact(key: str) -> None:
     shown = rows("`[cluster]`")[key][1]
     match = re.fullmatch(r"(?:(\d+)(?: (\S+))? to|up to) (\d+) ?(\S+)?", shown)
     if match is None:
@@ -136,8 +135,8 @@ def test_a_range_is_taken_to_its_ends_and_no_further(key: str) -> None:
         assert is_refused_alone(key, f"{int(low) - 1} {low_unit or ''}")
 
 
-def test_values_that_do_not_fit_together_are_refused_as_it_says() -> None:
-    section = DOCUMENT.read_text("utf-8").partition("| refused | rule |")[2].partition("\n\n")[0]
+def test_documented_inconsistent_values_are_rejected() -> None:
+    section = DOCUMENT.read_text("utf-8").partition("| rejected | rule |")[2].partition("\n\n")[0]
     lines = re.findall(r"^\| `(.+?)` \|", section, re.MULTILINE)
     assert len(lines) >= 8
     for line in lines:
