@@ -1,6 +1,6 @@
-"""dfs: a distributed file system in the line of GFS. Masters hold the names, chunk servers the bytes.
+"""A distributed file system modelled on GFS. Masters store the metadata, and chunk servers store the data.
 
-Import `dfs.client` for the library.
+The client library is `dfs.client`.
 """
 
 from __future__ import annotations

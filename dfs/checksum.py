@@ -1,6 +1,7 @@
-"""CRC32C over 64 KiB blocks: the one checksum that travels from the writer's memory to the reader's memory.
+"""End-to-end CRC32C checksums over 64 KiB blocks, computed by the writer and verified by the reader.
 
-A checksum list is `bytes`: one little-endian u32 per block, the last block may be short; `b""` for no data.
+A checksum list is `bytes` with one little-endian u32 per block. The last block may be short. Empty data has an empty
+list.
 """
 
 from __future__ import annotations
@@ -13,21 +14,21 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec, module_from_spec
 from typing import TypeAlias
 
-BLOCK_SIZE = 64 * 1024  # bytes under one CRC
+BLOCK_SIZE = 64 * 1024  # bytes covered by one CRC
 CRC_SIZE = 4  # bytes of one stored CRC
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 
 def _load_crc32c() -> Callable[..., int]:
-    """Return the function from the extension module of its package.
+    """Load `crc32c` directly from its extension module.
 
-    The package around it reads its own metadata with a parser for mails: a fifth of the time that `dfs ls` takes.
+    Importing the package would load importlib.metadata and the email parser, a fifth of the run time of `dfs ls`.
     """
     package = find_spec("crc32c")
     extension = PathFinder.find_spec("crc32c._crc32c", package.submodule_search_locations) if package else None
     if extension is None or extension.loader is None:
-        from crc32c import crc32c  # noqa: PLC0415 - a release that is arranged in another way
+        from crc32c import crc32c  # noqa: PLC0415 - fallback for a different package layout
 
         return crc32c
     module = module_from_spec(extension)
@@ -54,9 +55,9 @@ def block_checksums(data: Buffer) -> bytes:
 
 
 def first_bad_block(data: Buffer, checksums: Buffer) -> int | None:
-    """Return the index of the first block of `data` that its checksum list refutes, `None` when all agree.
+    """Return the index of the first block of `data` that fails its checksum, or None if all match.
 
-    A list of another length than the data refutes the block where they part.
+    If the list is too short or too long, the first block without a counterpart fails.
     """
     actual = block_checksums(data)
     if actual == checksums:
@@ -69,7 +70,7 @@ def first_bad_block(data: Buffer, checksums: Buffer) -> int | None:
 
 
 # Combining: crc(A + B) = crc(A) * x^(8 |B|) + crc(B) over GF(2)[x] modulo the Castagnoli polynomial, in the reflected
-# bit order (bit 31 is x^0). Source: the zlib crc32_combine technique by M. Adler, written anew for CRC32C.
+# bit order (bit 31 is x^0). Source: the zlib crc32_combine technique by M. Adler, reimplemented for CRC32C.
 _POLYNOMIAL = 0x82F63B78
 _ONE = 1 << 31
 
@@ -103,11 +104,11 @@ _ZEROS = memoryview(bytes(_STEP))
 
 @lru_cache(maxsize=BLOCK_SIZE // _STEP)
 def _tables(size: int) -> tuple[list[int], ...]:
-    """Return four tables that multiply a CRC by `_shift(size)` byte by byte: 20 times faster than bit by bit."""
+    """Return four tables that multiply a CRC by `_shift(size)` byte by byte, 20 times faster than bit by bit."""
     shift, tables = _shift(size), []
     for position in (0, 8, 16, 24):
         table = [0]
-        for bit in range(position, position + 8):  # a product of a sum is the sum of products
+        for bit in range(position, position + 8):  # multiplication is linear
             product = _multiply(1 << bit, shift)
             table += [known ^ product for known in table]
         tables.append(table)
@@ -118,7 +119,7 @@ def combine(first: int, second: int, second_size: int) -> int:
     """Return the CRC32C of A + B from the CRC of A, the CRC of B and the size of B in bytes."""
     if second_size > BLOCK_SIZE:
         return _multiply(first, _shift(second_size)) ^ second
-    if rest := second_size % _STEP:  # the hardware advances over a few zeros, and counts what they are themselves, too
+    if rest := second_size % _STEP:  # shift with the hardware CRC over zeros, then cancel the zeros' own CRC
         first = crc32c(_ZEROS[:rest], first) ^ crc32c(_ZEROS[:rest])
     if second_size >= _STEP:
         low, middle, high, top = _tables(second_size - rest)
@@ -127,7 +128,7 @@ def combine(first: int, second: int, second_size: int) -> int:
 
 
 def crc_of_zeros(size: int) -> int:
-    """Return the CRC32C of so many zero bytes."""
+    """Return the CRC32C of `size` zero bytes."""
     return _multiply(0xFFFFFFFF, _shift(size)) ^ 0xFFFFFFFF
 
 
@@ -143,7 +144,8 @@ def combine_blocks(checksums: Buffer, size: int) -> int:
     return combine(total, crcs[-1], size - (len(crcs) - 1) * BLOCK_SIZE)
 
 
-# Cut ranges: what is no whole blocks is verified with the CRCs of what its first and last block have besides it.
+# Unaligned ranges are verified with their "edges": the CRCs of the bytes before the range in its first block, and after
+# the range in its last block.
 
 _CRC = struct.Struct("<I")
 _EDGES = struct.Struct("<II")
@@ -151,30 +153,30 @@ EDGES_SIZE = _EDGES.size  # bytes of the two CRCs of one range
 
 
 def covering(offset: int, length: int, size: int) -> tuple[int, int]:
-    """Return the [start, end) of the blocks that bytes [`offset`, +`length`) of `size` bytes touch."""
+    """Return [start, end) of the blocks that overlap bytes [`offset`, +`length`) of a chunk of `size` bytes."""
     end = offset + length
     return offset - offset % BLOCK_SIZE, min(size, end + -end % BLOCK_SIZE)
 
 
 def edges_of(blocks: memoryview, skip: int, length: int) -> bytes:
-    """Return the CRCs of what the first and the last of `blocks` have before and behind bytes [`skip`, +`length`)."""
+    """Return the packed CRCs of the bytes of `blocks` before and after the range [`skip`, +`length`)."""
     return _EDGES.pack(crc32c(blocks[:skip]), crc32c(blocks[skip + length :]))
 
 
 class KnownEdges:
-    """The CRCs of the blocks of a chunk up to each 4 KiB of them, noted when a whole block was read and was right.
+    """A cache of each block's prefix CRCs at 4 KiB steps, recorded when the whole block was read and verified.
 
-    Ranges that begin and end there are then read alone: a wrong byte of theirs meets the right edges, and is noticed.
-    64 bytes for each block, from the first note on.
+    With it, a server can serve a 4 KiB-aligned range without reading the rest of the block. The cached edges are
+    correct, so the client still detects corruption in the range. From the first `note` on, it uses 64 bytes per block.
     """
 
     def __init__(self, size: int, checksums: Buffer) -> None:
         self._size = size
         self._checksums = checksums
-        self._known = array("I")  # _STEPS for each block: whether the others are known, and the CRCs up to each step
+        self._known = array("I")  # _STEPS values per block: a valid flag, then the prefix CRCs
 
     def note(self, start: int, blocks: memoryview) -> None:
-        """Take the bytes of whole blocks, which begin at `start`; those that are wrong are passed by."""
+        """Record the prefix CRCs of whole blocks that begin at `start`, skipping blocks that fail their checksum."""
         if not self._known:
             self._known = array("I", bytes(len(self._checksums) * _STEPS))
         for first in range(0, len(blocks), BLOCK_SIZE):
@@ -188,7 +190,7 @@ class KnownEdges:
                 self._known[index * _STEPS : index * _STEPS + len(found)] = array("I", found)
 
     def of(self, offset: int, length: int) -> bytes | None:
-        """Return the edges of a range, None when they are not known, or it touches more than one block."""
+        """Return the edges of a range, or None if they are not cached or the range spans several blocks."""
         index, skip = divmod(offset, BLOCK_SIZE)
         stop, size = skip + length, min(BLOCK_SIZE, self._size - offset + skip)
         if skip % _STEP or (stop % _STEP and stop != size) or stop > size or not self._known:
@@ -208,15 +210,15 @@ class KnownEdges:
 
 
 def first_bad_cut(data: memoryview, offset: int, size: int, checksums: Buffer, edges: Buffer) -> int | None:
-    """Return the index of the first touched block that refutes `data`, `None` when all agree.
+    """Verify an unaligned range. Return the index of the first overlapped block that fails, or None.
 
-    `data` are the bytes at `offset` of `size` bytes; `checksums` the list of the blocks they touch; `edges` as from
-    `edges_of`. Whoever made the edges cannot hide a wrong byte of `data` by mistake: each block's CRC is that of its
-    writer, and is met only by the bytes it was made from, wherever the block is cut.
+    `data` is at `offset` in a chunk of `size` bytes. `checksums` covers the blocks that it overlaps, and `edges` is
+    from `edges_of`. A faulty server cannot accidentally mask corruption with its edges, because each block's CRC comes
+    from the writer and matches only the original bytes, wherever the block is split.
     """
     start, end = covering(offset, len(data), size)
     before, behind = _EDGES.unpack(edges)
-    if end - start <= BLOCK_SIZE:  # as most do
+    if end - start <= BLOCK_SIZE:  # the common case
         crc = combine(crc32c(data, before), behind, end - offset - len(data))
         return None if checksums == _CRC.pack(crc) else 0
     count = block_count(end - start)

@@ -1,7 +1,7 @@
-"""Clocks and deadlines, given as arguments so that tests own time; and the random numbers that spread attempts.
+"""Clocks that tests can replace, deadlines, and random numbers for retry jitter.
 
-Python's shared generator is the program's that uses dfs: one that seeds it must find its sequence unchanged by our
-threads, and its clients must not back off in step for having been seeded alike.
+dfs has its own random generator. An application that seeds the global one must not have its sequence disturbed by dfs
+threads, and identically seeded clients must not back off in lockstep.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dfs.errors import DeadlineExceeded
 
 
 class Clock(Protocol):
-    """`monotonic` measures waiting (seconds); `wall_ms` is the time of day for people (milliseconds since 1970)."""
+    """A time source. `monotonic` measures intervals in seconds; `wall_ms` is milliseconds since the Unix epoch."""
 
     def monotonic(self) -> float: ...
 
@@ -38,16 +38,15 @@ SYSTEM_CLOCK = SystemClock()
 
 
 def boot_s() -> float:
-    """Return the seconds since this computer was started, those that it slept included where the system counts them.
+    """Return the seconds since boot, including time spent in suspend if the system supports that.
 
-    For what another machine goes on counting meanwhile: `time.monotonic` stands still in a suspend, and the time of
-    day may be set.
+    Use this for leases that another machine times: `time.monotonic` stops during suspend, and the wall clock can jump.
     """
     return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
 
 
 class Deadline(msgspec.Struct, frozen=True, gc=False):
-    """A moment after which nobody waits; passed through every step of a call, so that steps share one budget."""
+    """An absolute timeout. It is passed through every step of a call, so that all steps share one time budget."""
 
     at_s: float  # of time.monotonic()
 
@@ -64,7 +63,7 @@ class Deadline(msgspec.Struct, frozen=True, gc=False):
         return time.monotonic() >= self.at_s
 
     def check(self, doing: str) -> float:
-        """Return the seconds left; raise `DeadlineExceeded` that says what was being done when none are."""
+        """Return the seconds left. If there are none, raise `DeadlineExceeded` with the activity `doing`."""
         left = self.at_s - time.monotonic()
         if left <= 0:
             raise DeadlineExceeded(f"the deadline passed while {doing}; try again, or allow more time with --timeout")
@@ -75,12 +74,12 @@ class Deadline(msgspec.Struct, frozen=True, gc=False):
         return Deadline(min(self.at_s, time.monotonic() + seconds))
 
 
-NOW = Deadline(0.0)  # has passed: look, do not wait
+NOW = Deadline(0.0)  # an expired deadline, for polling without blocking
 
-_generator = random.Random()  # noqa: S311 - nothing secret is drawn
-os.register_at_fork(after_in_child=_generator.seed)  # else parent and child would go in step
+_generator = random.Random()  # noqa: S311 - not used for secrets
+os.register_at_fork(after_in_child=_generator.seed)  # otherwise parent and child would produce the same sequence
 
 
 def draw() -> float:
-    """Return a number from 0 to below 1."""
+    """Return a random number in [0, 1)."""
     return _generator.random()

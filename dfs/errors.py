@@ -1,6 +1,6 @@
-"""Every failure of the system has one class here, and each class says what its caller should do next.
+"""The exception classes of dfs. Each class has an error code and a retry policy.
 
-The `code` of each is stable: it crosses the wire. Exit codes and the like are tables beside their front ends.
+The `code` is sent over the wire and must not change. Mappings to exit codes and the like belong to the front ends.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import Any, ClassVar
 
 
 class Retry(enum.Enum):
-    """What the caller of a failed call should do. Retry loops read this and never a message."""
+    """What the caller of a failed call should do. Retry loops use this, and never the message text."""
 
-    NEVER = "never"  # final: tell the user
-    SAME = "same"  # back off, then ask the same node again
-    REFRESH = "refresh"  # look up again (leader, location, token), then ask
-    OTHER = "other"  # ask another replica, and report this one
-    UNKNOWN = "unknown"  # it may have happened: resend with the same call id only
+    NEVER = "never"  # permanent; report it to the user
+    SAME = "same"  # back off, then retry on the same node
+    REFRESH = "refresh"  # look up the leader, location or token again, then retry
+    OTHER = "other"  # try another replica, and report this one
+    UNKNOWN = "unknown"  # the call may have been applied; retry only with the same call ID
 
 
-MAY_HAVE_HAPPENED = "may_have_happened"  # a detail, "yes" where an error other than OutcomeUnknown leaves that open
+MAY_HAVE_HAPPENED = "may_have_happened"  # a key of `details`; "yes" if the change may have been applied
 
 
 def _set_number(error: OSError, number: int) -> None:
@@ -34,14 +34,14 @@ def _set_names(error: OSError, first: str | None, second: str | None, *_: str | 
 
 
 class DfsError(Exception):
-    """Base of all errors. `message` says what, where, why and what to do; `details` carries facts for programs.
+    """Base class of all dfs errors. `message` is for people, and `details` holds facts for programs.
 
-    Those that are an `OSError` have its `errno`, `strerror` and, where one file is to blame, `filename`.
+    Subclasses of `OSError` also have `errno`, `strerror` and, if the error concerns a specific file, `filename`.
     """
 
     code: ClassVar[str] = "internal"
     retry: ClassVar[Retry] = Retry.NEVER
-    number: ClassVar[int] = errno.EIO  # the `errno` of those that are an OSError
+    number: ClassVar[int] = errno.EIO  # the `errno` of subclasses that are an OSError
 
     def __init__(self, message: str, **details: str) -> None:
         super().__init__(message)
@@ -51,14 +51,14 @@ class DfsError(Exception):
             _set_number(self, self.number)
 
     def about(self, *names: str) -> DfsError:
-        """Return this error; one that is an `OSError` names the file that it is about, or two, unless it does so."""
+        """Set `filename` and `filename2` if this is an `OSError` without a file name, and return the error."""
         if isinstance(self, OSError):
             _set_names(self, *names, None, None)
         return self
 
     def __reduce__(self) -> tuple[type[DfsError], tuple[str], dict[str, Any]]:
         state = dict(vars(self))
-        if isinstance(self, OSError):  # which keeps these elsewhere
+        if isinstance(self, OSError):  # these attributes are not in __dict__
             state |= {key: getattr(self, key) for key in ("errno", "strerror", "filename", "filename2")}
         return type(self), (self.message,), state
 
@@ -67,12 +67,12 @@ class DfsError(Exception):
 
     @property
     def may_have_happened(self) -> bool:
-        """Whether the change that failed with this may have taken effect; False: nothing happened, for sure."""
+        """Whether the failed change may have been applied. False guarantees that it was not."""
         return self.retry is Retry.UNKNOWN or self.details.get(MAY_HAVE_HAPPENED) == "yes"
 
 
 class InternalError(DfsError):
-    """A bug, or an error code of a newer version that this one does not know."""
+    """A bug, or an unknown error code from a newer release."""
 
 
 # --- the caller's request -----------------------------------------------------------------------
@@ -104,7 +104,7 @@ class DirectoryNotEmpty(DfsError, OSError):
 
 
 class InvalidName(DfsError, ValueError):
-    """A path or a component that the name rules of dfs.paths refuse."""
+    """A path or path component violates the rules in dfs.paths."""
 
     code = "invalid_name"
 
@@ -114,33 +114,33 @@ class InvalidArgument(DfsError, ValueError):
 
 
 class Conflict(DfsError):
-    """The file changed under the caller (its version is not the expected one)."""
+    """A precondition failed, typically because another client changed or replaced the file."""
 
     code = "conflict"
 
 
 class LimitExceeded(DfsError):
-    """A named limit of the system was reached; the message names it and its value."""
+    """A system limit was reached. The message names the limit and its value."""
 
     code = "limit_exceeded"
 
 
 class QuotaExceeded(DfsError, OSError):
-    """A directory would hold more than its quota allows; the message names both. details: `directory`."""
+    """The change would exceed a directory's quota. details: `directory`."""
 
     code = "quota_exceeded"
     number = errno.EDQUOT
 
 
 class ReadOnly(DfsError, PermissionError):
-    """What is in a snapshot never changes."""
+    """The call would modify a snapshot, which is read-only."""
 
     code = "read_only"
     number = errno.EROFS
 
 
 class LinkLoop(DfsError, OSError):
-    """A path leads through more symbolic links than are followed: they name each other."""
+    """Resolving a path exceeded the limit on symbolic links, usually because they form a loop."""
 
     code = "link_loop"
     number = errno.ELOOP
@@ -154,32 +154,32 @@ class NoAttribute(DfsError, OSError):
 
 
 class HasSnapshots(DfsError):
-    """A directory with snapshots cannot be removed before they are."""
+    """A directory cannot be removed until its snapshots are removed."""
 
     code = "has_snapshots"
 
 
 class FileLocked(DfsError, BlockingIOError):
-    """Somebody else has locked a file, and did not unlock it in time."""
+    """Another owner holds a conflicting lock and did not release it in time."""
 
     code = "file_locked"
     number = errno.EAGAIN
 
 
 class SessionExpired(DfsError):
-    """The replicated session of this client is gone; a new call needs a new session."""
+    """The client's session has expired on the masters. Further calls need a new session."""
 
     code = "session_expired"
 
 
 class ConfigError(DfsError, ValueError):
-    """A setting is wrong. The message names the file, the section and the key."""
+    """A setting is invalid. The message names the file, the section and the key."""
 
     code = "config"
 
 
 class LocalFileError(DfsError, OSError):
-    """A file of the caller's own machine could not be read or written; the message names it and the reason."""
+    """A local file could not be read or written. The message names the file and the reason."""
 
     code = "local_file"
 
@@ -188,21 +188,21 @@ class LocalFileError(DfsError, OSError):
 
 
 class NotLeader(DfsError):
-    """This master does not lead. details: `leader` = client address of the leader, when known."""
+    """This master is not the leader. details: `leader`, the leader's client address, if known."""
 
     code = "not_leader"
     retry = Retry.REFRESH
 
 
 class NoQuorum(DfsError):
-    """No master leads at this moment: too few of them reach each other."""
+    """There is currently no leader, because a majority of the masters cannot communicate."""
 
     code = "no_quorum"
     retry = Retry.REFRESH
 
 
 class OutcomeUnknown(DfsError):
-    """The command may or may not have been applied. Only the same call id may be sent again."""
+    """The command may or may not have been applied. It may be retried only with the same call ID."""
 
     code = "outcome_unknown"
     retry = Retry.UNKNOWN
@@ -219,7 +219,7 @@ class Overloaded(DfsError):
 
 
 class NotEnoughServers(DfsError):
-    """Fewer chunk servers can take a chunk than the cluster's minimum number of replicas."""
+    """Fewer chunk servers can accept a chunk than `replicas_min` requires."""
 
     code = "not_enough_servers"
     retry = Retry.SAME
@@ -229,7 +229,7 @@ class NotEnoughServers(DfsError):
 
 
 class ConnectionFailed(DfsError, ConnectionError):
-    """A connection could not be made or was lost. details: `address`."""
+    """A connection could not be established or was lost. details: `address`."""
 
     code = "connection_failed"
     number = errno.ECONNRESET
@@ -237,7 +237,7 @@ class ConnectionFailed(DfsError, ConnectionError):
 
 
 class ProtocolError(DfsError):
-    """The peer broke the wire format; the connection is closed."""
+    """The peer violated the wire protocol. The connection is usually closed."""
 
     code = "protocol"
 
@@ -256,7 +256,7 @@ class VersionMismatch(ProtocolError):
 
 
 class Unsupported(DfsError):
-    """The peer does not know this message, or may not use it before the upgrade is finished: ask in another way."""
+    """The peer does not know this request, or the feature requires finishing the cluster upgrade."""
 
     code = "unsupported"
 
@@ -287,44 +287,44 @@ class ChunkNotFound(DfsError):
 
 
 class ChunkExists(DfsError):
-    """A handle is written twice. Handles are never reused: allocate a new one."""
+    """A chunk with this handle already exists. Handles are never reused, so allocate a new one."""
 
     code = "chunk_exists"
     retry = Retry.OTHER
 
 
 class ChunkCorrupt(DfsError):
-    """Bytes do not match their checksum. details: `handle`, `server`."""
+    """Data does not match its checksum. details: `handle`, `server`."""
 
     code = "chunk_corrupt"
     retry = Retry.OTHER
 
 
 class StaleReplica(DfsError):
-    """A replica's length or checksum is not the one in the chunk map."""
+    """A replica's length or checksum differs from the chunk map."""
 
     code = "stale_replica"
     retry = Retry.OTHER
 
 
 class ChainBroken(DfsError):
-    """A server of the replica chain failed. details: `failed` = comma-joined addresses to leave out next time."""
+    """A server in the write chain failed. details: `failed`, comma-separated addresses to exclude on retry."""
 
     code = "chain_broken"
     retry = Retry.OTHER
 
 
 class TailOpen(DfsError):
-    """Records are being appended to a file that the call names; its tail must be sealed before. Nothing happened."""
+    """The file has an open tail for record append, which must be sealed first. The call had no effect."""
 
     code = "tail_open"
     retry = Retry.SAME
 
 
 class TailClosed(DfsError):
-    """A tail takes no more records: it is full, sealed, or its chain failed. Ask a master for the next one.
+    """A tail accepts no more records because it is full or sealed, or its chain failed. Request a new tail.
 
-    details: `failed` = comma-joined addresses to leave out.
+    details: `failed`, comma-separated addresses to exclude.
     """
 
     code = "tail_closed"
@@ -332,7 +332,7 @@ class TailClosed(DfsError):
 
 
 class AppenderUnknown(DfsError):
-    """The file does not know this appender (any more), so a repeated record could not be told from a new one."""
+    """The file has no state for this appender, so duplicate records can no longer be detected."""
 
     code = "appender_unknown"
 
@@ -348,7 +348,7 @@ class DiskFailed(DfsError):
 
 
 class StorageCorrupt(DfsError):
-    """A file of a daemon's own storage is damaged; the daemon refuses to guess. The message says the way out."""
+    """A daemon's own storage is corrupt, and it refuses to continue. The message explains how to recover."""
 
     code = "storage_corrupt"
 
@@ -363,7 +363,7 @@ ERRORS: dict[str, type[DfsError]] = {
 
 
 def from_code(code: str, message: str, details: dict[str, str]) -> DfsError:
-    """Rebuild an error that crossed the wire; an unknown code becomes `InternalError` and keeps its text."""
+    """Reconstruct an error received over the wire. An unknown code becomes `InternalError` and keeps its text."""
     cls = ERRORS.get(code, InternalError)
     text = message if code in ERRORS else f"{message} (unknown error code {code!r} from a newer version)"
     return cls(text, **details)

@@ -1,24 +1,26 @@
-"""The level of this program: the newest commands, fields, records and behaviour that it understands.
+"""Feature levels, which gate new commands, fields, on-disk records and behaviour during a rolling upgrade.
 
-Whatever other nodes, or an earlier program on the same disk, must understand is born with a level. The replicated state
-holds the common one. Until all nodes can follow and it is raised, nothing newer is proposed, or written to a disk, so
-each node can be rolled back; after that an older program refuses to start instead of guessing.
+Every change that other nodes, or an older release on the same disk, must understand has a feature level. The replicated
+state stores the cluster's level, which is raised only when all nodes support the new one. Until then, nothing newer is
+proposed or written to disk, so any node can be rolled back. Afterwards an older release refuses to start.
+
+Each constant below is the level that introduces a feature.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-LEVEL_FIRST: Final = 1  # what commit a39331f understands, which tells no level
-LEVEL: Final = 3  # the newest level that this program supports
-LEVEL_WRITERS: Final = 2  # from here on chunks name their writers, who can give them up (dfs.master.state.sessions)
-LEVEL_NAMES: Final = 2  # from here on no directory is put where what is in it has too long a name
-LEVEL_IMPORTS: Final = 2  # from here on a state knows that it began with an import
-LEVEL_INLINE: Final = 2  # from here on the state may have the bytes of small chunks (dfs.master.state.inline)
-LEVEL_BOUND_HELLO: Final = 2  # from here on the older handshake is refused (dfs.net.session)
-LEVEL_HOLES: Final = 2  # from here on files may have ranges without a chunk, which are read as zeros
-LEVEL_ATTRIBUTES: Final = 2  # from here on files have modes, owners, times in microseconds, links and xattrs
-LEVEL_TOGETHER: Final = 2  # from here on many files can be committed all or none (`CommitTogether`)
-LEVEL_EMPTY_TARGETS: Final = 2  # from here on a directory can be renamed onto an empty one
-LEVEL_LOCKS: Final = 2  # from here on files can be locked (dfs.master.state.locks)
+LEVEL_FIRST: Final = 1  # assumed for a node that reports no level
+LEVEL: Final = 3  # the highest level that this release supports
+LEVEL_WRITERS: Final = 2  # chunk handles identify their writer, so that an abandoned upload can be collected
+LEVEL_NAMES: Final = 2  # a directory cannot be moved, copied or restored so that a path below it exceeds the limits
+LEVEL_IMPORTS: Final = 2  # the state records whether it was created by an import
+LEVEL_INLINE: Final = 2  # the state can hold the data of small chunks (dfs.master.state.inline)
+LEVEL_BOUND_HELLO: Final = 2  # the old handshake is rejected (dfs.net.session)
+LEVEL_HOLES: Final = 2  # sparse files
+LEVEL_ATTRIBUTES: Final = 2  # modes, owners, microsecond times, symbolic links and extended attributes
+LEVEL_TOGETHER: Final = 2  # multi-file transactions (`CommitTogether`)
+LEVEL_EMPTY_TARGETS: Final = 2  # a directory can be renamed onto an empty directory
+LEVEL_LOCKS: Final = 2  # file locks (dfs.master.state.locks)
 LEVEL_INODES: Final = 3  # the inode index, hard links, the unlinked list, nanoseconds and names of any bytes

@@ -1,4 +1,4 @@
-"""The identifiers of the system: how they are drawn and printed."""
+"""Generation and formatting of chunk handles, server IDs and session IDs."""
 
 from __future__ import annotations
 
@@ -7,53 +7,54 @@ import struct
 import uuid
 from typing import NewType
 
-ID_SIZE = 16  # bytes, every id below
+ID_SIZE = 16  # bytes in each kind of ID
 _TIME_SIZE = 6  # last bytes of a chunk handle
 _TIME_MAX_MS = (1 << 8 * _TIME_SIZE) - 1
 
-_MARK = struct.Struct(">II")  # writer and life, before the time
+_WRITER_FIELDS = struct.Struct(">II")  # the writer and the incarnation, which precede the time
 
-ChunkHandle = NewType("ChunkHandle", bytes)  # 80 random bits, then when it was allocated; never reused
-ServerId = NewType("ServerId", bytes)  # a chunk server; lives in its data directory
+ChunkHandle = NewType("ChunkHandle", bytes)  # 80 unique bits, then the allocation time; never reused
+ServerId = NewType("ServerId", bytes)  # identifies a chunk server; stored in its data directories
 SessionId = NewType("SessionId", bytes)  # a client's exactly-once session
 
 
 def new_chunk_handle(allocated_ms: int = 0) -> ChunkHandle:
-    """Draw a handle that says when the leading master allocated it (milliseconds since 1970).
+    """Generate a random handle that records when the leader allocated it, in milliseconds since the Unix epoch.
 
-    Whether an uncommitted chunk is too old is then no matter of a chunk server's clock
-    (docs/internals/healing.md). The time is
-    last, so that the folders of a disk, named by the first digits, fill evenly.
+    The age of an uncommitted chunk then does not depend on a chunk server's clock (docs/internals/healing.md). The time
+    comes last, so that the chunk directories, which are named by the first digits, fill evenly.
     """
     time_ms = min(max(0, allocated_ms), _TIME_MAX_MS)
     return ChunkHandle(os.urandom(ID_SIZE - _TIME_SIZE) + time_ms.to_bytes(_TIME_SIZE, "big"))
 
 
 def new_mark() -> int:
-    """Draw the number of a writer or of a life: 32 bits, never 0."""
+    """Generate a random nonzero 32-bit ID for a writer or an incarnation."""
     return int.from_bytes(os.urandom(4), "big") or 1
 
 
-def new_writers_handle(allocated_ms: int, writer: int, life: int, number: int) -> ChunkHandle:
-    """Return a handle that also says who writes the chunk, and under which life of the masters' state.
+def new_writers_handle(allocated_ms: int, writer: int, incarnation: int, number: int) -> ChunkHandle:
+    """Return a handle that also identifies the chunk's writer and the incarnation of the replicated state.
 
-    Its first two bytes are `number`, which the master counts up: no two chunks of a writer have the same moment and
-    number. `writer` and `life` have 32 bits.
+    `writer` and `incarnation` have 32 bits each. The first two bytes are the master's counter `number`,
+    which distinguishes the chunks that one writer gets in the same millisecond.
     """
     time_ms = min(max(0, allocated_ms), _TIME_MAX_MS)
     return ChunkHandle(
-        (number % 0x10000).to_bytes(2, "little") + _MARK.pack(writer, life) + time_ms.to_bytes(_TIME_SIZE, "big")
+        (number % 0x10000).to_bytes(2, "little")
+        + _WRITER_FIELDS.pack(writer, incarnation)
+        + time_ms.to_bytes(_TIME_SIZE, "big")
     )
 
 
-def writer_of(handle: ChunkHandle, life: int) -> int | None:
-    """Return the writer that a handle names; None when it names none of this life (0: there is none yet)."""
-    writer, marked = _MARK.unpack_from(handle, 2)
-    return writer if life and marked == life else None
+def writer_of(handle: ChunkHandle, incarnation: int) -> int | None:
+    """Return the writer in a handle, or None if the handle is not from `incarnation`, or that is 0."""
+    writer, marked = _WRITER_FIELDS.unpack_from(handle, 2)
+    return writer if incarnation and marked == incarnation else None
 
 
 def allocated_ms(handle: ChunkHandle) -> int:
-    """Return when a chunk handle was allocated, by the clock of the master that led (milliseconds since 1970)."""
+    """Return when a handle was allocated, in milliseconds since the Unix epoch on that leader's clock."""
     return int.from_bytes(handle[-_TIME_SIZE:], "big")
 
 
@@ -66,5 +67,5 @@ def new_session_id() -> SessionId:
 
 
 def id_text(identifier: bytes) -> str:
-    """Return the 32 hex digits that logs, file names and users see."""
+    """Format an ID as the 32 hex digits used in logs, file names and output."""
     return identifier.hex()

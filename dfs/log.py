@@ -1,8 +1,8 @@
-"""Log events, not prose: one line each, `time level node role event key=value …`.
+"""Structured logging with one line per event: `time level node role event key=value …`.
 
-A value is printed as it is when it cannot be mistaken for anything else, and quoted with escapes otherwise, so that no
-file name or peer can forge a line or a field. Ids print as hex, other bytes as their size: payloads are elided. Lines
-of a traceback follow their event, each behind `    | `.
+A value that contains special characters is quoted and escaped, so that a file name or a peer cannot forge a line or a
+field. IDs are printed in hex, and other byte strings only as their size. A traceback follows its event, with each line
+prefixed by `    | `.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from typing import Final
 from dfs.errors import ConfigError
 from dfs.ids import ID_SIZE
 
-VALUE_SIZE_MAX = 1000  # characters of one value; the rest is cut
+VALUE_SIZE_MAX = 1000  # longer values are truncated
 FILE_SIZE_MAX = 16 * 1024 * 1024  # bytes of a log file before it is rotated
-FILE_VARIABLE: Final = "DFS_LOG_FILE"  # where lines go when no file is named; `dfs up` sets it for its daemons
+FILE_VARIABLE: Final = "DFS_LOG_FILE"  # the default log file; `dfs up` sets it for its daemons
 FILES_KEPT = 3  # rotated files
 TRACEBACK_LINES_MAX = 200
 
-logging.getLogger("dfs").addHandler(logging.NullHandler())  # in a program that logs nothing, ours stay silent, too
+logging.getLogger("dfs").addHandler(logging.NullHandler())  # stay quiet unless the application configures logging
 
-_unexpected: Counter[str] = Counter()  # by event; there are as many as the code has words for
+_unexpected: Counter[str] = Counter()  # by event name, of which there is a fixed set
 _unexpected_lock = threading.Lock()
 _PLAIN = re.compile(r"[A-Za-z0-9_./:+@,%*\[\]()<>-]+")
 _FIELDS_ATTRIBUTE = "dfs_fields"
@@ -39,7 +39,7 @@ _ESCAPED_ALWAYS = frozenset('"\\')
 
 
 class Logger:
-    """A named source of events with fields bound to it. Cheap to make, safe in any thread."""
+    """A named logger with bound fields. It is cheap to create and thread-safe."""
 
     __slots__ = ("_bound", "_logger")
 
@@ -55,19 +55,19 @@ class Logger:
         self._log(logging.DEBUG, event, fields)
 
     def info(self, event: str, /, **fields: object) -> None:
-        """Log what an operator would tell a colleague."""
+        """Log a normal event that is of interest to an operator."""
         self._log(logging.INFO, event, fields)
 
     def warning(self, event: str, /, **fields: object) -> None:
-        """Log what was wrong and has been healed or refused."""
+        """Log a problem that was repaired or rejected automatically."""
         self._log(logging.WARNING, event, fields)
 
     def error(self, event: str, /, **fields: object) -> None:
-        """Log what someone must look at."""
+        """Log a problem that needs an operator's attention."""
         self._log(logging.ERROR, event, fields)
 
     def exception(self, event: str, /, **fields: object) -> None:
-        """Log an error that nobody expected together with the traceback of the exception being handled; count it."""
+        """Log the unexpected exception being handled, with its traceback, and count it in `unexpected`."""
         with _unexpected_lock:
             _unexpected[event] += 1
         self._log(logging.ERROR, event, fields, with_traceback=True)
@@ -79,8 +79,10 @@ class Logger:
 
 
 def unexpected() -> dict[str, int]:
-    """Return how often each event was logged with a traceback since this process began: the roots of its threads and
-    tasks log so what they did not expect, and go on."""
+    """Return how many unexpected exceptions this process has logged, by event.
+
+    Threads and tasks log such exceptions at their top level and then continue.
+    """
     with _unexpected_lock:
         return dict(sorted(_unexpected.items()))
 
@@ -91,7 +93,7 @@ def get_logger(name: str) -> Logger:
 
 
 def configure(role: str, node: str, level: str, file: Path | None) -> None:
-    """Send all log lines of this process to `file` or else `DFS_LOG_FILE` (rotated) or else stderr; call it once."""
+    """Send this process's log to `file`, else `DFS_LOG_FILE`, else stderr. Files are rotated. Call it once."""
     handler: logging.Handler
     if file is None and os.environ.get(FILE_VARIABLE):
         file = Path(os.environ[FILE_VARIABLE])
@@ -113,11 +115,11 @@ def configure(role: str, node: str, level: str, file: Path | None) -> None:
     root.addHandler(handler)
     root.setLevel(level.upper())
     logging.captureWarnings(capture=True)
-    logging.raiseExceptions = False  # a full disk under the log must not stop a daemon
+    logging.raiseExceptions = False  # a full log disk must not stop a daemon
 
 
 class LineFormatter(logging.Formatter):
-    """Formats our events and the messages of other libraries alike."""
+    """Formats both dfs events and the log records of other libraries."""
 
     def __init__(self, role: str, node: str) -> None:
         super().__init__()
@@ -126,7 +128,7 @@ class LineFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         fields: Mapping[str, object] | None = getattr(record, _FIELDS_ATTRIBUTE, None)
         event = record.getMessage()
-        if fields is None:  # a library's message
+        if fields is None:  # from another library
             event, fields = "library_message", {"logger": record.name, "text": event}
         millis = int(record.created * 1000)
         moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(millis // 1000))
@@ -140,15 +142,17 @@ class LineFormatter(logging.Formatter):
 
 
 class _JournalFormatter(LineFormatter):
-    """For the standard error."""
+    """Formats lines for stderr, with priority prefixes for the systemd journal."""
 
     def format(self, record: logging.LogRecord) -> str:
         return for_stderr(super().format(record), record.levelno)
 
 
 def for_stderr(text: str, level: int = logging.ERROR) -> str:
-    """Return lines for the standard error. Where systemd's journal reads them each begins with its priority, so that
-    `journalctl -p warning` finds it (sd-daemon(3))."""
+    """If stderr is the systemd journal, prefix each line with its priority (sd-daemon(3)).
+
+    This makes `journalctl -p warning` work.
+    """
     if not _is_journal(os.environ.get("JOURNAL_STREAM")):
         return text
     mark = f"<{_PRIORITIES.get(level, _PRIORITIES[logging.INFO])}>"
@@ -156,7 +160,7 @@ def for_stderr(text: str, level: int = logging.ERROR) -> str:
 
 
 def _is_journal(stream: str | None) -> bool:
-    """Return whether the standard error is the stream that systemd has named; a program may have led it elsewhere."""
+    """Return whether stderr is still the stream named by JOURNAL_STREAM, and has not been redirected."""
     if not stream:
         return False
     try:
@@ -167,7 +171,7 @@ def _is_journal(stream: str | None) -> bool:
 
 
 def format_value(value: object) -> str:
-    """Return `value` as one unforgeable word of a log line."""
+    """Format `value` as a single token of a log line, quoting it if necessary."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         return value.hex() if len(value) == ID_SIZE else f"<{len(value)} bytes>"
     text = f"{value:.6g}" if isinstance(value, float) else str(value)

@@ -1,7 +1,6 @@
-"""What daemons count while they work: totals and histograms of times (published by dfs.net.metrics_port).
+"""Counters and latency histograms for daemons. dfs.net.metrics_port publishes them.
 
-An observation costs a bisection and a lock nobody holds, well below a microsecond, so nobody asks whether metrics are
-switched on.
+An observation costs a binary search and an uncontended lock, well under a microsecond, so metrics are always collected.
 """
 
 from __future__ import annotations
@@ -12,13 +11,13 @@ from dataclasses import dataclass
 from itertools import accumulate
 
 BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-LABELS_MAX = 200  # values of one label; what comes after that counts under OTHER
+LABELS_MAX = 200  # distinct values per label; further ones are counted under OTHER
 OTHER = "other"
 
 
 @dataclass(frozen=True, slots=True)
 class TimesSnapshot:
-    """`counts` are of observations at most as long as each of BOUNDS_S, and of all, as Prometheus has them."""
+    """A histogram's values. `counts` is cumulative, as in Prometheus: one per bound in BOUNDS_S, then the total."""
 
     counts: tuple[int, ...]
     sum_s: float
@@ -47,7 +46,7 @@ class Times:
 
 
 class TimesByLabel:
-    """One histogram for each value of a label. Thread-safe; at most LABELS_MAX values are kept apart."""
+    """One histogram for each of at most LABELS_MAX label values. Thread-safe."""
 
     __slots__ = ("_lock", "_times")
 
@@ -68,7 +67,7 @@ class TimesByLabel:
 
 
 class Totals:
-    """Numbers that only grow, by label. Thread-safe; at most LABELS_MAX labels are kept apart."""
+    """One counter for each of at most LABELS_MAX label values. Thread-safe."""
 
     __slots__ = ("_lock", "_totals")
 

@@ -1,12 +1,15 @@
-"""The rules of names: what a path is, its limits, and how one is made from what a user typed.
+"""Path syntax, limits and normalization.
 
 A stored path is absolute, `/`-separated Unicode without empty, `.` or `..` components. A component is 1 to
-`NAME_SIZE_MAX` bytes of UTF-8 and may hold anything but `/` and NUL: spaces, newlines and leading dashes are names.
+`NAME_SIZE_MAX` bytes of UTF-8 and may contain anything except `/` and NUL, including spaces and newlines.
 
 A POSIX name is a byte string. Each byte `b` that is not part of valid UTF-8 is stored as the private-use character
 U+10FE00 + `b`, and counts as one byte towards `NAME_SIZE_MAX`. `decode_name` and `encode_name` convert.
 
 In a request, a path can start at an inode instead of at the root, as with openat(2); see `at_inode`.
+
+Do not reword the errors of `split` and `check_name`. Masters store them in the replicated session table, and at feature
+level 1 their length affects later commands, so masters of different releases could diverge.
 """
 
 from __future__ import annotations
@@ -20,14 +23,14 @@ from typing import TypeAlias
 
 from dfs.errors import InvalidName
 
-AnyPath: TypeAlias = str | bytes | PathLike[str]  # what programs may call a path; stored ones are `str`
+AnyPath: TypeAlias = str | bytes | PathLike[str]  # the types that callers may pass; stored paths are `str`
 
 NAME_SIZE_MAX = 255  # bytes of UTF-8 in one component, as in POSIX
 PATH_SIZE_MAX = 4096  # bytes of UTF-8 in a whole path
 PATH_DEPTH_MAX = 512  # components in a path
 ROOT = "/"
-SNAPSHOTS = ".snapshot"  # the name under which a directory shows its snapshots; nothing else can have it
-SNAPSHOTS_MARK = "/.snapshot"  # in every path that leads into snapshots, and in few others
+SNAPSHOTS = ".snapshot"  # the reserved name of a directory's snapshot directory
+SNAPSHOTS_MARK = "/.snapshot"  # a quick filter: every path into a snapshot contains this
 INODE_MARK = "/\0"  # starts a path that is relative to an inode; no stored path contains NUL
 _SHOWN_MAX = 200  # characters of a path in an error message
 _NO_NAMES = frozenset({"", ".", ".."})
@@ -56,9 +59,9 @@ def split_inode(path: str) -> tuple[int, str]:
 
 
 def normalise(path: AnyPath, cwd: str = ROOT) -> str:
-    """Return the absolute stored form of `path` as typed in directory `cwd`; raise `InvalidName`.
+    """Resolve `path` against `cwd` lexically and return its stored form; raise `InvalidName`.
 
-    `..` of the root is the root. A trailing slash is dropped.
+    `..` of the root is the root. A trailing slash is dropped. An inode path is validated and returned unchanged.
     """
     if not isinstance(path, str):
         path = _text(path)
@@ -69,7 +72,7 @@ def normalise(path: AnyPath, cwd: str = ROOT) -> str:
     if path.startswith(INODE_MARK):
         split_inode(path)
         return path
-    if path.startswith("/") and _NO_NAMES.isdisjoint(path[1:].split("/")):  # most are in that form already
+    if path.startswith("/") and _NO_NAMES.isdisjoint(path[1:].split("/")):  # fast path: already normalized
         split(path)
         return path
     parts: list[str] = []
@@ -85,7 +88,7 @@ def normalise(path: AnyPath, cwd: str = ROOT) -> str:
 
 
 def _text(path: object) -> str:
-    """Return a path that is not text as text."""
+    """Convert a bytes or PathLike path to `str`."""
     found = path.__fspath__() if isinstance(path, PathLike) else path
     text = decode_name(found) if isinstance(found, bytes) else found
     if not isinstance(text, str):
@@ -148,7 +151,7 @@ def split(path: str, has_escapes: bool = True) -> tuple[str, ...]:
     parts = tuple(path[1:].split("/"))
     if len(parts) > PATH_DEPTH_MAX:
         raise InvalidName(f"path of {len(parts)} components is over the limit of {PATH_DEPTH_MAX}: {path[:80]!r}…")
-    if size > NAME_SIZE_MAX or "\0" in path or not _NO_NAMES.isdisjoint(parts):  # else each of them is fine
+    if size > NAME_SIZE_MAX or "\0" in path or not _NO_NAMES.isdisjoint(parts):  # otherwise every component is valid
         for part in parts:
             check_name(part, has_escapes)
     return parts
@@ -194,7 +197,7 @@ def basename(path: str) -> str:
 
 
 def split_snapshot(path: str) -> tuple[str, tuple[str, ...]] | None:
-    """Return (directory, components after `.snapshot`) of a stored path that leads into snapshots, else None."""
+    """Split a path into a snapshot into (directory, components after `.snapshot`); return None for other paths."""
     if SNAPSHOTS_MARK not in path:
         return None
     parts = split(path)
@@ -205,5 +208,5 @@ def split_snapshot(path: str) -> tuple[str, tuple[str, ...]] | None:
 
 
 def is_below(path: str, directory: str) -> bool:
-    """Return whether a stored path is `directory` or lies in it."""
+    """Return whether a stored path is `directory` or one of its descendants."""
     return directory in (ROOT, path) or path.startswith(directory + "/")

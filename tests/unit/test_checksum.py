@@ -1,4 +1,4 @@
-"""Checksums: each wrong bit is found, and sums of pieces make the sum of the whole."""
+"""Tests for CRC32C block checksums, their combination and the verification of unaligned ranges."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def sample(size: int, seed: int = 1) -> bytes:
     return (struct.pack("<Q", seed * 0x9E3779B97F4A7C15 % 2**64) * (size // 8 + 1))[:size]
 
 
-def test_crc_is_the_published_one() -> None:
+def test_crc_matches_the_published_vectors() -> None:
     """RFC 3720, appendix B.4."""
     assert crc32c(b"") == 0
     assert crc32c(b"123456789") == 0xE3069283
@@ -52,12 +52,12 @@ def test_crc_continues_over_pieces(data: bytes, cut: int) -> None:
 
 
 @given(st.integers(0, 200_000))
-def test_crc_of_zeros_needs_no_bytes(size: int) -> None:
+def test_crc_of_zeros_matches_the_direct_crc(size: int) -> None:
     assert crc_of_zeros(size) == crc32c(bytes(size))
 
 
 @given(first=st.binary(max_size=200), second=st.binary(max_size=200))
-def test_crc_of_a_concatenation_needs_no_bytes(first: bytes, second: bytes) -> None:
+def test_combined_crc_matches_the_crc_of_the_concatenation(first: bytes, second: bytes) -> None:
     assert combine(crc32c(first), crc32c(second), len(second)) == crc32c(first + second)
 
 
@@ -100,7 +100,7 @@ def test_any_buffer_has_the_same_checksum() -> None:
 
 
 def cut(data: bytes, offset: int, length: int) -> tuple[bytes, bytes]:
-    """Return the checksum list and the edges of a range, as a server tells them."""
+    """Return the checksum list and edges of a range, as a chunk server sends them."""
     start, end = covering(offset, length, len(data))
     return block_checksums(data[start:end]), edges_of(memoryview(data)[start:end], offset - start, length)
 
@@ -129,7 +129,7 @@ def test_a_flipped_bit_in_a_range_or_in_its_edges_names_its_block(size: int, whe
     assert first_bad_cut(memoryview(data)[offset : offset + length], offset, size, checksums, wrong_edges) == 0
 
 
-def test_a_range_of_other_bytes_and_a_list_of_another_length_are_refused() -> None:
+def test_wrong_data_or_checksum_count_is_rejected() -> None:
     data = sample(200_000)
     checksums, edges = cut(data, 70_000, 5_000)
     assert first_bad_cut(memoryview(data)[70_001:75_001], 70_000, len(data), checksums, edges) == 0
@@ -142,7 +142,7 @@ def test_a_range_of_other_bytes_and_a_list_of_another_length_are_refused() -> No
     where=st.floats(0, 1, exclude_max=True),
     steps=st.integers(1, 17),
 )
-def test_remembered_edges_are_those_of_the_bytes(size: int, where: float, steps: int) -> None:
+def test_cached_edges_match_computed_edges(size: int, where: float, steps: int) -> None:
     data = memoryview(sample(size))
     known = KnownEdges(size, block_checksums(data))
     offset = int(size * where) // 4096 * 4096
@@ -154,7 +154,7 @@ def test_remembered_edges_are_those_of_the_bytes(size: int, where: float, steps:
     assert known.of(offset, length) == (cut(bytes(data), offset, length)[1] if is_one_block else None)
 
 
-def test_edges_of_a_damaged_block_are_not_remembered() -> None:
+def test_edges_of_a_corrupt_block_are_not_cached() -> None:
     data = sample(2 * BLOCK_SIZE)
     damaged = bytearray(data)
     damaged[5000] ^= 1
@@ -162,10 +162,10 @@ def test_edges_of_a_damaged_block_are_not_remembered() -> None:
     known.note(0, memoryview(damaged))
     assert known.of(8192, 4096) is None
     assert known.of(BLOCK_SIZE, 4096) is not None
-    assert known.of(BLOCK_SIZE + 1, 4096) is None, "it begins between two steps"
+    assert known.of(BLOCK_SIZE + 1, 4096) is None, "the range is not 4 KiB-aligned"
 
 
-def test_crc32c_comes_without_the_package_around_it_where_that_is_possible(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crc32c_loads_without_importlib_metadata_and_has_a_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
     code = "import sys, dfs.checksum; print('importlib.metadata' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False\n"
     monkeypatch.setattr(checksum, "find_spec", lambda _: None)

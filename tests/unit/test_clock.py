@@ -1,4 +1,4 @@
-"""Clocks and deadlines: time moves when it should, and budgets are shared."""
+"""Tests for clocks and deadlines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dfs.errors import DeadlineExceeded
 from dfs.testing.clock import FakeClock
 
 
-def test_fake_clock_stands_still_until_it_is_moved() -> None:
+def test_fake_clock_advances_only_on_request() -> None:
     clock: Clock = FakeClock()
     before = (clock.monotonic(), clock.wall_ms())
     assert (clock.monotonic(), clock.wall_ms()) == before
@@ -25,7 +25,7 @@ def test_fake_clock_moves_both_times_and_never_back() -> None:
         clock.advance(-1)
 
 
-def test_stepping_the_time_of_day_leaves_monotonic_time_alone() -> None:
+def test_wall_clock_step_does_not_affect_monotonic_time() -> None:
     clock = FakeClock(monotonic_s=10, wall_ms=5000)
     clock.step_wall(-2)
     assert (clock.monotonic(), clock.wall_ms()) == (10, 3000)
@@ -37,7 +37,7 @@ def test_system_clock_does_not_go_back() -> None:
     assert SYSTEM_CLOCK.wall_ms() > 1_700_000_000_000
 
 
-def test_clock_that_no_sleep_stops_is_never_behind_the_one_that_it_does() -> None:
+def test_boot_clock_is_never_behind_the_monotonic_clock() -> None:
     first, awake_s = boot_s(), time.monotonic()
     assert boot_s() >= first
     if hasattr(time, "CLOCK_BOOTTIME"):
@@ -45,7 +45,7 @@ def test_clock_that_no_sleep_stops_is_never_behind_the_one_that_it_does() -> Non
         assert boot_s() >= awake_s
 
 
-def test_passed_deadline_has_nothing_left_and_says_what_was_being_done() -> None:
+def test_expired_deadline_reports_the_activity() -> None:
     deadline = Deadline(time.monotonic() - 1)
     assert deadline.has_passed
     assert deadline.remaining_s() == 0.0
@@ -53,7 +53,7 @@ def test_passed_deadline_has_nothing_left_and_says_what_was_being_done() -> None
         deadline.check("counting sheep")
 
 
-def test_shorter_budget_never_outlives_the_whole_one() -> None:
+def test_derived_deadline_is_never_later_than_the_original() -> None:
     whole = Deadline.after(1000)
     assert not whole.has_passed
     assert whole.no_later_than(5000).at_s == whole.at_s

@@ -1,4 +1,4 @@
-"""Does dfs leave the random numbers of the program that uses it alone?"""
+"""Tests that dfs's random numbers are independent of the application's generator."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 from dfs import clock
 
 
-def test_draws_change_no_sequence_of_the_program_and_follow_no_seed_of_it() -> None:
+def test_jitter_is_independent_of_the_global_generator() -> None:
     random.seed(1)
     expected = random.random()
     random.seed(1)
@@ -20,7 +20,7 @@ def test_draws_change_no_sequence_of_the_program_and_follow_no_seed_of_it() -> N
     assert all(0 <= number < 1 for number in drawn)
 
 
-def test_a_forked_child_draws_other_numbers() -> None:
+def test_forked_child_gets_a_different_sequence() -> None:
     script = "import os; from dfs.clock import draw; child = os.fork(); "
     script += "os.write(1, f'{draw()!r}\\n'.encode()); child and os.wait()"
     drawn = subprocess.run(

@@ -1,7 +1,6 @@
-"""May threads meet a message for the first time together?
+"""Tests that several threads can create msgspec decoders for the same struct concurrently.
 
-Releases of msgspec before 0.23 end the process when two threads make decoders of one struct class at the same time, so
-0.23 is the lowest that pyproject.toml allows, and each trial is a process of its own.
+msgspec before 0.23 crashes the process in that case, so pyproject.toml requires 0.23 and each trial is a subprocess.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ is_half_known, is_met, is_made = threading.Event(), threading.Event(), threading
 
 
 def number() -> type:
-    '''What msgspec calls in the midst of finding out about `Part`.'''
+    '''Block while msgspec is resolving the annotations of `Part`.'''
     is_half_known.set()
     is_met.wait(1.0)
     return int
@@ -63,7 +62,7 @@ second.join()
 """
 IN_A_FORK = """
 if not (child := os.fork()):
-    is_met = threading.Event()  # the first thread may be holding the lock of the other one just now
+    is_met = threading.Event()  # the first thread may have held the old event's lock at the fork
     meet(Second)
     os._exit(0)
 assert os.waitpid(child, 0)[1] == 0
@@ -71,13 +70,13 @@ assert os.waitpid(child, 0)[1] == 0
 
 
 def trial(second: str) -> subprocess.CompletedProcess[str]:
-    """Have First and Second met; what runs in the midst of the first waits for the second, but not for ever."""
+    """Create decoders for First and Second. The first creation pauses midway for the second, with a timeout."""
     script = TRIAL.format(second=second)
     return subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)
 
 
 @pytest.mark.parametrize("second", [IN_ANOTHER_THREAD, IN_A_FORK], ids=["thread", "fork"])
-def test_decoders_of_the_same_parts_can_be_made_at_the_same_time(second: str) -> None:
+def test_decoders_with_shared_structs_can_be_created_concurrently(second: str) -> None:
     result = trial(second)
     assert result.returncode == 0, result.stderr
     assert sorted(result.stdout.split()) == ["First", "Second"]

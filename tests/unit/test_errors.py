@@ -1,4 +1,4 @@
-"""Errors keep their code, words, facts and advice wherever they travel."""
+"""Tests that errors keep their class, message, details and retry policy over the wire."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def all_classes(root: type[DfsError] = DfsError) -> list[type[DfsError]]:
 
 
 @pytest.mark.parametrize("code", sorted(ERRORS))
-def test_error_survives_the_wire_whole(code: str) -> None:
+def test_error_round_trips(code: str) -> None:
     cls = ERRORS[code]
     sent = cls("what happened, where; what to do", address="10.0.0.5:7401")
     reply = ErrorReply.of(sent)
@@ -25,7 +25,7 @@ def test_error_survives_the_wire_whole(code: str) -> None:
     assert (str(error), error.details, error.retry) == (str(sent), sent.details, sent.retry)
 
 
-def test_every_class_has_a_code_of_its_own() -> None:
+def test_error_codes_are_unique() -> None:
     concrete = [
         cls for cls in all_classes() if cls not in (DfsError, InternalError) and cls.__module__ == errors.__name__
     ]
@@ -35,7 +35,7 @@ def test_every_class_has_a_code_of_its_own() -> None:
     assert set(ERRORS) == {*codes, "internal"}
 
 
-def test_unknown_code_keeps_its_words_and_is_never_retried() -> None:
+def test_unknown_code_keeps_its_message_and_is_not_retried() -> None:
     error = from_code("invented_in_3000", "the flux broke", {"server": "c1"})
     assert type(error) is InternalError
     assert error.retry is Retry.NEVER
@@ -54,6 +54,6 @@ def test_users_may_catch_builtin_errors() -> None:
         raise NotFound("no /a")
 
 
-def test_message_is_what_is_printed_even_of_oserror_children() -> None:
+def test_str_is_the_message_even_for_oserror_subclasses() -> None:
     for cls in ERRORS.values():
         assert str(cls("words for people", key="value")) == "words for people"

@@ -1,4 +1,4 @@
-"""Log lines: one event, one line, nothing forged."""
+"""Tests for the log line format, escaping and log destinations."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_no_value_can_forge_a_line_or_a_field(text: str) -> None:
         assert not set(text) & set(' ="\n')
 
 
-def test_payloads_and_endless_values_are_elided() -> None:
+def test_payloads_and_long_values_are_elided() -> None:
     assert format_value(b"x" * 100) == "<100 bytes>"
     assert len(format_value("x" * 100_000)) <= VALUE_SIZE_MAX + 3
 
@@ -100,14 +100,14 @@ def untouched_root() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("untouched_root")
-def test_named_file_is_written_and_its_folder_made(tmp_path: Path) -> None:
+def test_log_file_and_its_directory_are_created(tmp_path: Path) -> None:
     configure("chunk", "c1", "info", tmp_path / "logs" / "c1.log")
     get_logger("x").info("started", port=7421)
     assert "INFO c1 chunk started port=7421\n" in (tmp_path / "logs" / "c1.log").read_text()
 
 
 @pytest.mark.usefixtures("untouched_root")
-def test_environment_names_the_file_when_nobody_else_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_sets_the_default_log_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DFS_LOG_FILE", str(tmp_path / "c1.log"))
     configure("chunk", "c1", "info", None)
     get_logger("x").info("started")
@@ -115,7 +115,7 @@ def test_environment_names_the_file_when_nobody_else_does(tmp_path: Path, monkey
 
 
 @pytest.mark.usefixtures("untouched_root")
-def test_the_journal_of_systemd_hears_how_bad_each_line_is(
+def test_journal_lines_have_priority_prefixes(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stderr = os.fstat(2)
