@@ -1,1 +1,1 @@
-"""A whole cluster.ini on this machine: daemons as processes that outlive their starter, and how they are."""
+"""Run a cluster's daemons on this machine (`dfs up`, `dfs down`) and diagnose their health (`dfs doctor`)."""

@@ -1,7 +1,7 @@
-"""Run every daemon of a cluster.ini on this machine; what `dfs up`, `dfs down` and the tests stand on.
+"""Start and stop the daemons of a cluster.ini on this machine, for `dfs up`, `dfs down` and tests.
 
-A pid file says that a node shall run: `start` writes it, `stop` and a fatal `kill` remove it. So a node that died by
-itself is told from one that was stopped, also by another process than the one that started it.
+A pid file means that the node should be running: `start` writes it, and `stop` or a fatal `kill` removes it. Any
+process can therefore distinguish a node that crashed from one that was stopped.
 """
 
 from __future__ import annotations
@@ -19,31 +19,31 @@ from dfs.clock import Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
 from dfs.formatting import shell_quote
-from dfs.local.findings import complaint_in, reason_in, told_together
-from dfs.local.health import led_masters, wait_until_healthy
-from dfs.local.ports import other_hundred
+from dfs.local.findings import exit_reason_in, join_failure_in, told_together
+from dfs.local.health import masters_with_leader, wait_until_healthy
+from dfs.local.ports import other_port_prefix
 from dfs.local.process import ProcessMark, spawn
 from dfs.log import FILE_SIZE_MAX, FILE_VARIABLE
 from dfs.net.auth import make_secret
 from dfs.net.sockets import AddressNotReady, listening_socket
 
-UP_WAIT_S = 60.0  # a cluster that is not healthy by then has a problem that waiting does not solve
+UP_WAIT_S = 60.0  # how long `up` waits for the cluster to become healthy
 STOP_GRACE_S = 10.0  # between SIGTERM and SIGKILL
-ADDRESS_WAIT_S = 3.0  # a killed process is dead before the last of its threads has let go of its port
+ADDRESS_WAIT_S = 3.0  # a killed process is reported dead before its last thread has released the port
 _ADDRESS_POLL_S = 0.05
-KILL_WAIT_S = 10.0  # the kernel needs that long at most to end a process after SIGKILL
-LOG_TAIL_LINES = 12  # of a daemon that died without a reason, shown in the error
-REASON_TAIL_LINES = 250  # searched for the reason: a traceback may follow it
-SAME_FATE_S = 0.5  # what ends one daemon at its start often ends others, a moment later
+KILL_WAIT_S = 10.0  # how long to wait for a process to exit after SIGKILL
+LOG_TAIL_LINES = 12  # log lines quoted in the error when a daemon exited without logging a reason
+REASON_TAIL_LINES = 250  # log lines searched for the exit reason, which a traceback may follow
+RELATED_EXITS_WAIT_S = 0.5  # a startup failure often affects other daemons a moment later; wait to report them together
 _LOG_TAIL_SIZE_MAX = 16 * 1024  # bytes
 _FATAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT})
 
 
 class LocalCluster:
-    """The daemons of one cluster.ini on this machine. Names are those of its sections: m1, c1, …
+    """The daemons of one cluster.ini on this machine, addressed by section name (m1, c1, ...).
 
-    Not for several threads at once; several processes are kept apart by a lock file. `launchers`: words before the
-    command of a node, for one that shall run in surroundings of its own (a network namespace).
+    Not thread-safe; a lock file serializes separate processes. `launchers` maps a node to a command prefix, for
+    example to run it in a network namespace.
     """
 
     def __init__(self, config: ClusterConfig, launchers: Mapping[str, Sequence[str]] | None = None) -> None:
@@ -51,11 +51,11 @@ class LocalCluster:
         self._launchers = launchers or {}
         self._roles = {node.name: "master" for node in config.masters}
         self._roles |= {node.name: "chunk" for node in config.chunk_servers}
-        self._log_starts: dict[str, int] = {}  # where the lines of the latest start begin
+        self._log_starts: dict[str, int] = {}  # log offset at each node's latest start
 
     @property
     def names(self) -> tuple[str, ...]:
-        """All nodes: masters first, in the order of the file."""
+        """The names of all nodes in file order, masters first."""
         return tuple(self._roles)
 
     def log_path(self, name: str) -> Path:
@@ -65,22 +65,23 @@ class LocalCluster:
         return self.config.run_dir / f"{name}.pid"
 
     def pids(self) -> dict[str, int]:
-        """Return the process ids of the nodes that run now."""
+        """Return the process IDs of the running nodes."""
         marks = {name: ProcessMark.load(self.pid_path(name)) for name in self.names}
         return {name: mark.pid for name, mark in marks.items() if mark is not None and mark.is_running}
 
     def died(self) -> list[str]:
-        """Return the nodes that shall run and do not."""
+        """Return the nodes that have a pid file but are not running."""
         running = self.pids()
         return [name for name in self.names if name not in running and self.pid_path(name).exists()]
 
     def up(self, wait_s: float = UP_WAIT_S) -> list[str]:
-        """Make the secret if there is none, start what does not run, wait until all is healthy; return the started.
+        """Start the nodes that are not running, wait until the cluster is healthy, and return the started names.
 
-        Raise `DfsError` with the last words of a daemon that died. What was started keeps running then: look, or down.
+        Creates the secret if it does not exist. If a daemon exits, raises `DfsError` with its logged reason and leaves
+        the other daemons running.
         """
         deadline = Deadline.after(wait_s)
-        self._make_folders()
+        self._make_directories()
         with self._locked():
             running = self.pids()
             self._make_secret(running)
@@ -92,7 +93,7 @@ class LocalCluster:
         return started
 
     def obstacle(self) -> str:
-        """Return why `up` could not start what does not run: an address is taken, or not there; "" when none is."""
+        """Return why `up` would fail to bind an address (in use or unavailable), or an empty string."""
         running = self.pids()
         try:
             self._check_addresses([name for name in self.names if name not in running], 0.0)
@@ -101,50 +102,50 @@ class LocalCluster:
         return ""
 
     def down(self, grace_s: float = STOP_GRACE_S) -> list[str]:
-        """Stop every node: SIGTERM, and after `grace_s` SIGKILL; return the names of those that ran."""
+        """Stop every node with SIGTERM, then SIGKILL after `grace_s`; return the names of those that were running."""
         if not self.config.run_dir.exists() and not self.pids():
             return []
-        self._make_folders()  # a cleaner may have taken them from under running daemons
+        self._make_directories()  # a /tmp cleaner may have removed them while the daemons were running
         with self._locked():
             return self._stop(reversed(self.names), grace_s)
 
     def start(self, name: str) -> int:
-        """Start one node and return its pid, that of the running one if it runs already. Does not wait for health."""
+        """Start a node unless it is running, and return its pid. Does not wait for it to become healthy."""
         self._check(name)
-        self._make_folders()
+        self._make_directories()
         with self._locked():
             running = self.pids().get(name)
             return running if running is not None else self._start(name)
 
     def stop(self, name: str) -> None:
-        """Stop one node in good order and wait for its end."""
+        """Stop a node gracefully and wait for it to exit."""
         self._check(name)
         with self._locked():
             self._stop([name], STOP_GRACE_S)
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
-        """Send a signal to one node; when it is one that ends processes, wait for the end. Never hits a stranger."""
+        """Send a signal to a node and, if the signal is fatal, wait for it to exit. Safe against pid reuse."""
         self._check(name)
         mark = ProcessMark.load(self.pid_path(name))
         if mark is None or not mark.send(number):
-            raise InvalidArgument(f"{name} does not run, so it cannot be signalled; see {self.log_path(name)}")
+            raise InvalidArgument(f"cannot signal {name}: it is not running; see {self.log_path(name)}")
         if number in _FATAL_SIGNALS:
             if not mark.wait_ended(KILL_WAIT_S if number == signal.SIGKILL else STOP_GRACE_S):
-                raise Overloaded(f"{name} (pid {mark.pid}) still runs after {number.name}; see {self.log_path(name)}")
+                raise Overloaded(f"{name} (pid {mark.pid}) did not exit after {number.name}; see {self.log_path(name)}")
             self.pid_path(name).unlink(missing_ok=True)
 
     def wait_healthy(self, deadline: Deadline) -> None:
-        """Return when all nodes that shall run agree that all is well; raise `DfsError` that says what is missing."""
+        """Wait until all started nodes are healthy; at the deadline, raise `DfsError` describing the problem."""
         wanted = [name for name in self.names if self.pid_path(name).exists()]
         try:
             wait_until_healthy(self.config, wanted, deadline, self._raise_if_died)
         except DeadlineExceeded as error:
-            led = led_masters(self.config)
+            led = masters_with_leader(self.config)
             words = {name: text for name, text in self.last_words().items() if name not in led}
             raise DeadlineExceeded("\n".join([error.message, *told_together(words)])) from None
 
     def log_tail(self, name: str, lines: int = LOG_TAIL_LINES, *, since: int = 0) -> str:
-        """Return the last lines of a node's log, none from before the offset `since`."""
+        """Return the last lines of a node's log, ignoring anything before byte offset `since`."""
         try:
             with self.log_path(name).open("rb") as file:
                 end = file.seek(0, os.SEEK_END)
@@ -154,68 +155,68 @@ class LocalCluster:
             return f"(no log: {error.strerror or error})"
 
     def reasons(self) -> dict[str, str]:
-        """Return why each node that shall run and does not has ended; "" when it did not say, being killed."""
-        return {name: reason_in(self._last_lines(name)) for name in self.died()}
+        """Return the logged exit reason of each node in `died`; empty if there is none, as after SIGKILL."""
+        return {name: exit_reason_in(self._last_lines(name)) for name in self.died()}
 
     def last_words(self) -> dict[str, str]:
-        """Return what is known here of nodes that ended, or that others leave out, each as "it ended: REASON"."""
-        ended = {name: f"it ended: {reason}" for name, reason in self.reasons().items() if reason}
-        left_out = {name: complaint_in(self._last_lines(name)) for name in self.pids()}
-        return ended | {name: f"its log says: {text}" for name, text in left_out.items() if text}
+        """Return, by node, the logged reason why it exited or cannot join the cluster, formatted for display."""
+        ended = {name: f"exited: {reason}" for name, reason in self.reasons().items() if reason}
+        join_failures = {name: join_failure_in(self._last_lines(name)) for name in self.pids()}
+        return ended | {name: f"its log says: {text}" for name, text in join_failures.items() if text}
 
     def _last_lines(self, name: str) -> list[str]:
         return self.log_tail(name, REASON_TAIL_LINES, since=self._log_starts.get(name, 0)).splitlines()
 
     def _raise_if_died(self) -> None:
-        """Raise `DfsError`: a line that names who ended, and why when they agree; then what each of them said."""
+        """Raise `DfsError` if any node has exited, with each node's reason or the end of its log."""
         if not self.died():
             return
-        time.sleep(SAME_FATE_S)
+        time.sleep(RELATED_EXITS_WAIT_S)
         reasons = self.reasons()
-        first = f"{', '.join(reasons)} ended while the cluster started"
+        first = f"{', '.join(reasons)} exited during cluster startup"
         if len(set(reasons.values())) == 1 and (reason := next(iter(reasons.values()))):
             raise DfsError(f"{first}: {reason}")
-        told = []
+        lines = []
         for name, reason in reasons.items():
             if reason:
-                told.append(f"{name}: {reason}")
+                lines.append(f"{name}: {reason}")
             else:
                 words = self.log_tail(name, since=self._log_starts.get(name, 0))
-                told.append(f"{name} did not say why; the end of {self.log_path(name)}:\n{words}")
-        raise DfsError("\n".join([f"{first}:", *told]))
+                lines.append(f"{name} logged no reason; last lines of {self.log_path(name)}:\n{words}")
+        raise DfsError("\n".join([f"{first}:", *lines]))
 
     def _check(self, name: str) -> None:
         if name not in self._roles:
             raise InvalidArgument(f"{self.config.source} has no node {name!r}; it has {', '.join(self.names)}")
 
-    def _make_folders(self) -> None:
+    def _make_directories(self) -> None:
         self.config.check_folders(*dict(self.config.misread_folders))
-        for folder in (self.config.run_dir, self.config.secret_file.parent):
+        for directory in (self.config.run_dir, self.config.secret_file.parent):
             try:
-                missing = [known for known in (folder, *folder.parents) if not known.exists()]
-                for known in reversed(missing):  # `parents=True` would make these by the umask
+                missing = [known for known in (directory, *directory.parents) if not known.exists()]
+                for known in reversed(missing):  # `parents=True` would not apply `mode` to the parents
                     known.mkdir(mode=0o700, exist_ok=True)
             except OSError as error:
-                raise ConfigError(f"cannot make the folder {folder}: {error.strerror or error}") from None
+                raise ConfigError(f"cannot create directory {directory}: {error.strerror or error}") from None
 
     def _make_secret(self, running: Collection[str]) -> None:
-        if running and not self.config.secret_file.exists():  # a new one would not be accepted by what runs
+        if running and not self.config.secret_file.exists():  # the running daemons would reject a new secret
             raise ConfigError(
-                f"the secret file {self.config.secret_file} is gone, and {', '.join(running)} still run with it; put it"
-                " back, or stop them with `dfs down` and start afresh"
+                f"secret file {self.config.secret_file} is missing but still in use by {', '.join(running)}; restore"
+                " the file, or run `dfs down` and then `dfs up` to generate a new secret"
             )
         with contextlib.suppress(AlreadyExists):
             make_secret(self.config.secret_file)
 
     def _addresses(self) -> list[tuple[str, str]]:
-        """Return the name of each node with each address where it listens."""
+        """Return a (node name, address) pair for every listening address."""
         nodes = self.config.nodes.values()
         wanted = [(node.name, node.address) for node in nodes]
         wanted += [(master.name, master.raft_address) for master in self.config.masters]
         return wanted + [(node.name, node.metrics_address) for node in nodes if node.metrics_address]
 
     def _check_addresses(self, names: Collection[str], wait_s: float = ADDRESS_WAIT_S) -> None:
-        """Raise `ConfigError` before anything is started when a node cannot listen where it should."""
+        """Raise `ConfigError` if one of the named nodes could not bind one of its addresses."""
         deadline = Deadline.after(wait_s)
         for name, address in self._addresses():
             while name in names:
@@ -229,13 +230,13 @@ class LocalCluster:
                     time.sleep(_ADDRESS_POLL_S)
 
     def _own_ports_hint(self) -> str:
-        """Return how to have other ports, for a cluster that has all its nodes on this machine."""
-        found = other_hundred([address for _, address in self._addresses()])
+        """Return a hint with a command that moves an all-local cluster to free ports, or an empty string."""
+        found = other_port_prefix([address for _, address in self._addresses()])
         if found is None:
             return ""
         file = shell_quote(str(self.config.source))
         return (
-            " If that is another cluster, as another user's, give this one ports of its own:"
+            " If another cluster is using these ports, move this one to different ports:"
             f" sed -i s/:{found[0]}/:{found[1]}/ {file}"
         )
 
@@ -247,10 +248,10 @@ class LocalCluster:
             if self._log_starts[name] > FILE_SIZE_MAX:
                 log.replace(log.with_suffix(".log.1"))
                 self._log_starts[name] = 0
-        # -P: a module in the user's current folder must not be taken for one of the standard library
+        # -P keeps modules in the current directory from shadowing the standard library.
         command = [*self._launchers.get(name, ()), sys.executable, "-P", "-m", "dfs", self._roles[name], "--name", name]
         command += ["--config", str(self.config.source)]
-        # Signals that end programs wait: a daemon that was started and not noted down would never be found again.
+        # Block termination signals until the pid file is written, so that no daemon is left without one.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
         try:
             mark = spawn(command, {**os.environ, FILE_VARIABLE: str(log)}, log)
@@ -265,10 +266,10 @@ class LocalCluster:
         deadline = Deadline.after(grace_s)
         for name, mark in marks.items():
             if not mark.wait_ended(deadline.remaining_s()):
-                mark.send(signal.SIGCONT)  # a stopped process could be killed, too, but not by SIGTERM
+                mark.send(signal.SIGCONT)  # a paused process does not handle SIGTERM
                 mark.send(signal.SIGKILL)
                 if not mark.wait_ended(KILL_WAIT_S):
-                    raise Overloaded(f"{name} (pid {mark.pid}) still runs after SIGKILL; is its disk hanging?")
+                    raise Overloaded(f"{name} (pid {mark.pid}) did not exit after SIGKILL; it may be blocked on a disk")
             self.pid_path(name).unlink(missing_ok=True)
         return stopped
 
@@ -283,5 +284,5 @@ class LocalCluster:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise Overloaded(f"another dfs up or down is at work in {self.config.run_dir}; try again") from None
+                raise Overloaded(f"another dfs up or down is running in {self.config.run_dir}; try again") from None
             yield

@@ -1,4 +1,4 @@
-"""A finding of a check-up (what, where, why it matters, what to do), and what the end of a log says of its daemon."""
+"""The findings of `dfs doctor`, and parsers that extract from a daemon's log why it exited or cannot join."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-NAMES_MAX = 8  # in one finding
+NAMES_MAX = 8  # names listed in one finding
 
 
 class Level(enum.Enum):
-    """OK needs nothing, WARN will hurt one day, FAIL hurts now."""
+    """The severity of a finding: OK needs no action, WARN is a risk, FAIL is a current failure."""
 
     OK = "OK"
     WARN = "WARN"
@@ -20,7 +20,10 @@ class Level(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that was looked at. `topic`: config, secret, layout, disk, fsync, limits, memory, ports, …"""
+    """The result of one check: `what` was found `where`, `why` it matters, and the fix (`todo`).
+
+    `topic` is a category such as config, secret, layout, disk, fsync, limits, memory or ports.
+    """
 
     level: Level
     topic: str
@@ -57,57 +60,57 @@ _WHY = re.compile(r'\b(?:reason|why)=(?:"((?:[^"\\]|\\.)*)"|(\S+))')
 _SILENT = re.compile(r" silent=([^\s\"]+)")
 _REPORTED = re.compile(r"dfs: (?:(?:master|chunk): )?(.+)")
 _ESCAPED = re.compile(r"\\([\"\\])")
-_AT_WORK = frozenset({"master_started", "master_stopped", "serving", "stopped"})
-_ENDINGS = frozenset({"master_failed", "chunk_server_failed", "raft_stopped"})
-_LEFT_OUT = frozenset({"raft_refused", "only_copies", "master_cannot_join", "registration_refused"})
-_TAKEN_IN = {"registered": {"registration_refused"}, "raft_member": {"only_copies", "master_cannot_join"}}
+_LIFECYCLE_EVENTS = frozenset({"master_started", "master_stopped", "serving", "stopped"})
+_FATAL_EVENTS = frozenset({"master_failed", "chunk_server_failed", "raft_stopped"})
+_JOIN_FAILURES = frozenset({"raft_refused", "only_copies", "master_cannot_join", "registration_refused"})
+_RESOLVED_BY = {"registered": {"registration_refused"}, "raft_member": {"only_copies", "master_cannot_join"}}
 _LINK = re.compile(r"\S+Z [A-Z]+ \S+ \S+ raft_(link_up|link_down|refused) peer=(\S+)")
 
 
-def reason_in(lines: Sequence[str]) -> str:
-    """Return the reason that a daemon gave for its end; empty when it gave none, being killed for example."""
+def exit_reason_in(lines: Sequence[str]) -> str:
+    """Return the exit reason in a daemon's log, or an empty string if there is none (after SIGKILL, for example)."""
     for line in reversed(lines):
         if match := _REPORTED.fullmatch(line):
             return match[1]
         event, why = _parse(line)
-        if event in _ENDINGS:
+        if event in _FATAL_EVENTS:
             return why
-        if event in _AT_WORK:
+        if event in _LIFECYCLE_EVENTS:
             break
     return ""
 
 
-def complaint_in(lines: Sequence[str]) -> str:
-    """Return why a daemon that runs is not taken in by the others, or waits for its address; empty when it is well."""
-    is_at_work, over, links = False, set[str](), dict[str, str]()
+def join_failure_in(lines: Sequence[str]) -> str:
+    """Return the logged reason why a running daemon cannot join the cluster or bind its address, if any."""
+    has_started, resolved, links = False, set[str](), dict[str, str]()
     for line in reversed(lines):
         event, why = _parse(line)
         if link := _LINK.match(line):
             is_linked = links.setdefault(link[2], link[1]) == "link_up"
-            if event != "raft_refused" or is_linked:  # the other one listens again
+            if event != "raft_refused" or is_linked:  # the peer has accepted a connection since
                 continue
-        over |= _TAKEN_IN.get(event, set())
-        if event in over:
+        resolved |= _RESOLVED_BY.get(event, set())
+        if event in resolved:
             continue
         if event == "master_cannot_join" and (silent := _SILENT.search(line)):
             names = silent[1].replace(",", ", ")
-            return f"{why}. {names} did not: start them, or restart them if cluster.ini has changed since"
-        if event in _LEFT_OUT or (event == "address_not_ready" and not is_at_work):
+            return f"{why}. No reply from {names}: start them, or restart them if cluster.ini has changed"
+        if event in _JOIN_FAILURES or (event == "address_not_ready" and not has_started):
             return why
-        is_at_work |= event in _AT_WORK
+        has_started |= event in _LIFECYCLE_EVENTS
     return ""
 
 
-def told_together(words: Mapping[str, str]) -> list[str]:
-    """Return a line for each text, with the names of all who said it."""
+def told_together(messages: Mapping[str, str]) -> list[str]:
+    """Return one line per distinct message, prefixed with the names of the nodes that reported it."""
     names: dict[str, list[str]] = {}
-    for name, text in words.items():
+    for name, text in messages.items():
         names.setdefault(text, []).append(name)
-    return [f"{', '.join(who)}: {text}" for text, who in names.items()]
+    return [f"{', '.join(nodes)}: {text}" for text, nodes in names.items()]
 
 
 def _parse(line: str) -> tuple[str, str]:
-    """Return the event of a log line, and the reason that it tells."""
+    """Return the event name of a log line and its `reason` or `why` field."""
     match = _EVENT.fullmatch(line)
     if match is None:
         return "", ""

@@ -1,7 +1,7 @@
-"""Say what is missing until a cluster is healthy.
+"""Wait for a cluster to become healthy, and describe why it is not.
 
-It is when the wanted masters agree on a leader, which hears every wanted chunk server, each of them answers, and their
-state is that of the chunks.
+A cluster is healthy when the expected masters agree on a leader and every expected chunk server sends heartbeats and
+responds to pings. `check_state` also verifies that the masters' metadata belongs to the stored chunks.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from dfs.clock import Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import AuthenticationFailed, DeadlineExceeded, DfsError
 from dfs.local import state_findings
-from dfs.local.cluster_findings import FIND_THE_LOST, full_text, lost_masters
+from dfs.local.cluster_findings import LEADERLESS_MASTER_HINT, full_text, lost_masters
 from dfs.net.parts import MasterStatus
 
 POLL_INTERVAL_S = 0.1
-REPORT_WAIT_S = 5.0  # in which chunk servers that are heard have told a new leader of all they hold
+REPORT_WAIT_S = 5.0  # time for live chunk servers to report all their replicas to a new leader
 _CALL_TIMEOUT_S = 3.0
 
 
 def wait_until_healthy(
     config: ClusterConfig, wanted: Collection[str], deadline: Deadline, check: Callable[[], None]
 ) -> None:
-    """Return when the `wanted` nodes are healthy; raise `DeadlineExceeded` that says what is missing.
+    """Wait until the `wanted` nodes are healthy; at the deadline, raise `DeadlineExceeded` describing the problem.
 
-    `check` is called in each round and may raise to end the wait early.
+    `check` is called before each poll and may raise to abort the wait.
     """
     with DfsClient(ClusterAccess.from_config(config), timeout_s=_CALL_TIMEOUT_S) as client:
         while True:
@@ -40,8 +40,8 @@ def wait_until_healthy(
             time.sleep(min(POLL_INTERVAL_S, deadline.remaining_s()))
 
 
-def led_masters(config: ClusterConfig) -> frozenset[str]:
-    """Return the masters that lead, or follow one that does: whatever one of the others says of them."""
+def masters_with_leader(config: ClusterConfig) -> frozenset[str]:
+    """Return the names of the leader and of the masters that follow it."""
     with DfsClient(ClusterAccess.from_config(config), timeout_s=_CALL_TIMEOUT_S) as client:
         found = [answer for answer in client.master_statuses() if isinstance(answer, MasterStatus)]
     leaders = {master.name for master in found if master.role == "leader"}
@@ -49,13 +49,13 @@ def led_masters(config: ClusterConfig) -> frozenset[str]:
 
 
 def check_state(config: ClusterConfig, client: DfsClient, wait_s: float = REPORT_WAIT_S) -> None:
-    """Raise `DfsError` when the masters run without the state that the chunks of the servers belong to."""
+    """Raise `DfsError` if the masters are running without the metadata for the chunks that the servers hold."""
     deadline = Deadline.after(wait_s)
     while True:
         cluster = client.cluster_status()
         if state_findings.is_state_missing(cluster):
             raise DfsError(
-                f"{state_findings.missing_state_text(cluster)}. Do this: {state_findings.way_out(config.masters)}"
+                f"{state_findings.missing_state_text(cluster)}. To recover, {state_findings.way_out(config.masters)}"
             )
         if deadline.has_passed or not state_findings.may_be_missing(cluster):
             return
@@ -63,7 +63,7 @@ def check_state(config: ClusterConfig, client: DfsClient, wait_s: float = REPORT
 
 
 def describe_disks(config: ClusterConfig, client: DfsClient) -> list[str]:
-    """Return what is wrong with disks of chunk servers that run: these start without them, or on full ones."""
+    """Describe failed and full disks, which do not prevent a chunk server from starting."""
     status = client.cluster_status()
     found = [
         f"disk {disk.path} of chunk server {server.info.name} is {disk.state}: {disk.reason}"
@@ -75,7 +75,7 @@ def describe_disks(config: ClusterConfig, client: DfsClient) -> list[str]:
 
 
 def describe_missing(config: ClusterConfig, wanted: Collection[str], client: DfsClient) -> str | None:
-    """Return what keeps the wanted nodes from being healthy, None when nothing does."""
+    """Return why the `wanted` nodes are not healthy, or None if they are."""
     names = {master.address: master.name for master in config.masters}
     leaders: dict[str, str] = {}
     found: list[MasterStatus] = []
@@ -86,16 +86,16 @@ def describe_missing(config: ClusterConfig, wanted: Collection[str], client: Dfs
         else:
             address, error = answer
             if names.get(address) in wanted and isinstance(error, AuthenticationFailed):
-                why = "it began with another secret, or another name in cluster.ini, than there is now"
-                return f"master {names[address]} refuses this program: {why}; type `dfs down`, then `dfs up`"
+                why = "the secret or the cluster name in cluster.ini has changed since the master started"
+                return f"master {names[address]} rejects this client: {why}; run `dfs down`, then `dfs up`"
             if names.get(address) in wanted:
-                return f"master {names[address]} does not answer ({error})"
+                return f"master {names[address]} does not respond ({error})"
     masters = [name for name in names.values() if name in wanted]
     leading = {leaders.get(name, "") for name in masters}
     if len(leading) != 1 or "" in leading or not leading <= set(masters):
-        seen = ", ".join(f"{name} follows {leaders.get(name) or 'nobody'}" for name in masters)
+        seen = ", ".join(f"{name} follows {leaders.get(name) or 'no leader'}" for name in masters)
         empty = state_findings.empty_folders_text(found, config.masters)
-        todo = empty or (FIND_THE_LOST if lost_masters(found) else "")
+        todo = empty or (LEADERLESS_MASTER_HINT if lost_masters(found) else "")
         return f"the masters have no common leader ({seen}){f'; {todo}' if todo else ''}"
     servers = {server.name for server in config.chunk_servers if server.name in wanted}
     if not servers:
@@ -103,15 +103,15 @@ def describe_missing(config: ClusterConfig, wanted: Collection[str], client: Dfs
     try:
         cluster = client.cluster_status()
     except DfsError as error:
-        return f"the leader does not answer ({error})"
+        return f"the leader does not respond ({error})"
     absent = sorted(servers - {one.info.name for one in cluster.servers if one.state in ("alive", "slow")})
     if absent:
-        return f"the leader does not hear chunk server {', '.join(absent)}"
-    # One that was away for less than `dead_after` counts as alive to the leader, also before it is back.
+        return f"the leader receives no heartbeat from chunk server {', '.join(absent)}"
+    # The leader reports a server as alive until `dead_after` has passed, so ping each server too.
     addresses = {server.address: server.name for server in config.chunk_servers if server.name in servers}
     for pong in client.inspection.ping(addresses, _CALL_TIMEOUT_S):
         if pong.error is not None:
-            return f"chunk server {addresses[pong.address]} does not answer ({pong.error})"
+            return f"chunk server {addresses[pong.address]} does not respond ({pong.error})"
     if len(found) == len(config.masters) and state_findings.is_being_founded(found, cluster):
-        return "the masters still raise the new cluster to its level"
+        return "the masters are still setting the feature level of the new cluster"
     return None

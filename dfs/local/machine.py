@@ -1,6 +1,6 @@
-"""Measure folders, disks, limits and memory of this machine within a bounded time, without leaving a trace.
+"""Inspect this machine's data directories, disks, resource limits and memory, in bounded time and leaving no files.
 
-What is good or bad of it says dfs.local.machine_findings.
+dfs.local.machine_findings evaluates the results.
 """
 
 from __future__ import annotations
@@ -17,58 +17,58 @@ from statistics import median
 from dfs.config import ClusterConfig, split_address
 from dfs.errors import DfsError
 from dfs.local.cluster import LocalCluster
-from dfs.local.machine_findings import FolderFacts, MachineFacts
+from dfs.local.machine_findings import DirectoryFacts, MachineFacts
 from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_behind
 
-SYNC_ROUNDS = 25  # synced writes of one measurement
-SYNC_TIME_MAX_S = 0.5  # after which it ends with what it has
+SYNC_ROUNDS = 25  # fsync calls per measurement
+SYNC_TIME_MAX_S = 0.5  # a measurement stops early after this long
 SYNC_WRITE = b"\0" * 4096
 _PROC = Path("/proc")
 _DEVICES = Path("/sys/dev/block")
-_VIRTUAL_DISKS = ("vd", "xvd", "nbd", "rbd", "loop", "dm-", "zd")  # their names say nothing about what is below
-_VIRTUAL_MAKERS = frozenset({"QEMU", "VMware", "Msft", "VBOX", "Google", "AMAZON", "Nutanix"})
-_MOUNT_FIELDS_MIN = 10  # of a line in mountinfo
-_TEXT_SIZE_MAX = 1 << 20  # bytes read from one file below /proc
-_Mount = tuple[str, frozenset[str]]  # the file system's name, and its options
+_VIRTUAL_DISKS = ("vd", "xvd", "nbd", "rbd", "loop", "dm-", "zd")  # devices whose underlying medium is unknown
+_VIRTUAL_VENDORS = frozenset({"QEMU", "VMware", "Msft", "VBOX", "Google", "AMAZON", "Nutanix"})
+_MOUNT_FIELDS_MIN = 10  # fields per line of mountinfo
+_TEXT_SIZE_MAX = 1 << 20  # bytes read from one file in /proc
+_Mount = tuple[str, frozenset[str]]  # file system type and mount options
 
 
 def look_at_machine(config: ClusterConfig) -> MachineFacts:
-    """Return the facts of this machine that concern the nodes which `config` puts here."""
+    """Collect the facts about this machine that affect the nodes which `config` assigns to it."""
     mounts = _mounts()
-    synced: dict[int, float | None] = {}  # by device: a disk is measured once
-    folders = tuple(
-        _look_at(node, path, is_master=is_master, mounts=mounts, synced=synced)
-        for node, path, is_master in _local_folders(config)
+    synced: dict[int, float | None] = {}  # fsync latency by device, so that each disk is measured once
+    directories = tuple(
+        _inspect_directory(node, path, is_master=is_master, mounts=mounts, synced=synced)
+        for node, path, is_master in _local_directories(config)
     )
     return MachineFacts(
-        folders=folders,
+        directories=directories,
         descriptors=_descriptor_limits(config),
         swap_size=_swap_size(),
         swappiness=_number(_PROC / "sys/vm/swappiness"),
         overcommit=_number(_PROC / "sys/vm/overcommit_memory"),
-        has_master=any(folder.is_master for folder in folders),
+        has_master=any(directory.is_master for directory in directories),
         loopback_names=_loopback_names(config),
     )
 
 
 def _loopback_names(config: ClusterConfig) -> dict[str, str]:
-    """Return the names of nodes that lead to a loopback address on this machine, with that address."""
+    """Return the nodes' host names that resolve to a loopback address on this machine, mapped to that address."""
     addresses = [address for master in config.masters for address in (master.address, master.raft_address)]
     addresses += [server.address for server in config.chunk_servers]
     found = {host: loopback_behind(host) for host in dict.fromkeys(split_address(address)[0] for address in addresses)}
     return {host: address for host, address in found.items() if address}
 
 
-def is_writable_by_others(folder: Path) -> bool:
-    """Whether others than its owner may replace files in a folder (a sticky one, like /tmp, is safe)."""
+def is_writable_by_others(directory: Path) -> bool:
+    """Return whether users other than the owner can replace files in a directory (not so with the sticky bit)."""
     try:
-        mode = folder.stat().st_mode
+        mode = directory.stat().st_mode
     except OSError:
         return False
     return bool(mode & 0o022) and not mode & stat.S_ISVTX
 
 
-def _local_folders(config: ClusterConfig) -> Iterator[tuple[str, Path, bool]]:
+def _local_directories(config: ClusterConfig) -> Iterator[tuple[str, Path, bool]]:
     for master in config.masters:
         if is_own_address(master.address, NAME_WAIT_S):
             yield master.name, master.data_dir, True
@@ -78,16 +78,16 @@ def _local_folders(config: ClusterConfig) -> Iterator[tuple[str, Path, bool]]:
                 yield server.name, path, False
 
 
-def _look_at(
+def _inspect_directory(
     node: str, path: Path, *, is_master: bool, mounts: dict[int, _Mount], synced: dict[int, float | None]
-) -> FolderFacts:
+) -> DirectoryFacts:
     try:
         device = path.stat().st_dev
         space = os.statvfs(path)
     except (FileNotFoundError, NotADirectoryError):
-        return FolderFacts(str(path), node, is_master, exists=False)
+        return DirectoryFacts(str(path), node, is_master, exists=False)
     except OSError as error:
-        return FolderFacts(
+        return DirectoryFacts(
             str(path),
             node,
             is_master,
@@ -99,7 +99,7 @@ def _look_at(
     if is_writable and device not in synced:
         synced[device] = measure_sync(path)
     file_system, mount_options = mounts.get(device, ("", frozenset()))
-    return FolderFacts(
+    return DirectoryFacts(
         path=str(path),
         node=node,
         is_master=is_master,
@@ -108,7 +108,7 @@ def _look_at(
         device=device,
         capacity=space.f_blocks * space.f_frsize,
         free=space.f_bavail * space.f_frsize,
-        files_left=space.f_favail if space.f_files else 1 << 40,  # some file systems do not count them
+        files_left=space.f_favail if space.f_files else 1 << 40,  # some file systems report no inode count
         file_system=file_system,
         mount_options=mount_options,
         is_spinning=_is_spinning(device),
@@ -118,25 +118,25 @@ def _look_at(
 
 
 def _belongs_to_another_user(path: Path) -> bool:
-    """Whether the folder, or the one above it that hides it, is another ordinary user's. To root all is open."""
-    for folder in (path, *path.parents):
+    """Return whether another non-root user owns the path or its nearest visible ancestor. Always False for root."""
+    for directory in (path, *path.parents):
         with suppress(PermissionError):
-            return os.geteuid() not in {0, owner := folder.stat().st_uid} and owner != 0
+            return os.geteuid() not in {0, owner := directory.stat().st_uid} and owner != 0
     return False
 
 
-def measure_sync(folder: Path) -> float | None:
-    """Return the median seconds of a small synced write to a file without a name; None where that cannot be made."""
+def measure_sync(directory: Path) -> float | None:
+    """Return the median latency in seconds of a small write with fdatasync, or None if O_TMPFILE is unavailable."""
     if not hasattr(os, "O_TMPFILE"):
         return None
     try:
-        fd = os.open(folder, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
+        fd = os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
     except OSError:
         return None
     times = []
     try:
         os.pwrite(fd, SYNC_WRITE * SYNC_ROUNDS, 0)
-        os.fsync(fd)  # space and size are settled: what is measured is the way of the bytes
+        os.fsync(fd)  # allocate the blocks first, so that only data writes are measured
         begun_s = time.perf_counter()
         for number in range(SYNC_ROUNDS):
             start_s = time.perf_counter()
@@ -153,17 +153,17 @@ def measure_sync(folder: Path) -> float | None:
 
 
 def _is_spinning(device: int) -> bool | None:
-    """Return whether the disk below a device turns; None when the kernel does not tell."""
+    """Return whether a device is a rotational disk, or None if that is unknown."""
     try:
         block = (_DEVICES / f"{os.major(device)}:{os.minor(device)}").resolve(strict=True)
     except OSError:
         return None
-    for folder in (block, block.parent):  # a partition has its queue in its disk
-        text = _text(folder / "queue" / "rotational").strip()
+    for directory in (block, block.parent):  # a partition's queue attributes are in its parent disk
+        text = _text(directory / "queue" / "rotational").strip()
         if text:
-            maker = _text(folder / "device" / "vendor").strip()
-            is_virtual = folder.name.startswith(_VIRTUAL_DISKS) or maker in _VIRTUAL_MAKERS
-            return None if is_virtual else text == "1"  # a virtual disk says that it turns, and does not
+            vendor = _text(directory / "device" / "vendor").strip()
+            is_virtual = directory.name.startswith(_VIRTUAL_DISKS) or vendor in _VIRTUAL_VENDORS
+            return None if is_virtual else text == "1"  # virtual disks claim to be rotational regardless
     return None
 
 
@@ -183,7 +183,7 @@ def _mounts() -> dict[int, _Mount]:
 
 
 def _descriptor_limits(config: ClusterConfig) -> dict[str, int]:
-    """Return the limit on open files of each daemon that runs here under `dfs up`, and what one started now gets."""
+    """Return the open file limit of each running `dfs up` daemon, and the limit that a new daemon would get."""
     limits = {"this shell": _limit(resource.getrlimit(resource.RLIMIT_NOFILE)[1])}
     try:
         pids = LocalCluster(config).pids()
@@ -202,7 +202,7 @@ def _limit(value: int) -> int:
 
 
 def _swap_size() -> int:
-    """Return the bytes of swap that are switched on."""
+    """Return the total size of active swap, in bytes."""
     sizes = (line.split()[2:3] for line in _text(_PROC / "swaps").splitlines()[1:])
     return sum(int(size[0]) * 1024 for size in sizes if size and size[0].isdigit())
 
@@ -213,7 +213,7 @@ def _number(path: Path) -> int:
 
 
 def _text(path: Path) -> str:
-    """Return a file below /proc or /sys, nothing when it cannot be read."""
+    """Return the content of a file in /proc or /sys, or an empty string if it cannot be read."""
     try:
         with path.open(encoding="utf-8", errors="replace") as file:
             return file.read(_TEXT_SIZE_MAX)

@@ -1,23 +1,24 @@
-"""Judge the configuration and this machine (dfs.local.machine measures it): layout, secret, disks, limits, memory."""
+"""The `dfs doctor` checks of cluster.ini and this machine: layout, secret, disks, resource limits and memory."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from dfs.config import ClusterConfig, host_of, is_loopback
 from dfs.errors import DfsError
-from dfs.formatting import count_text, size_text
+from dfs.formatting import count_text, shell_quote, size_text
 from dfs.local import findings
 from dfs.local.findings import Finding, duration_text, fail, names_text, ok, warn
 
-SYNC_FAST_S = 10e-6  # no medium keeps a synced write in less: something on the way only says so
-SYNC_FAST_SPINNING_S = 1e-3  # a disk turns once in 4 to 11 ms
-SYNC_SLOW_S = 0.05  # every change of names waits for it
+SYNC_FAST_S = 10e-6  # no medium persists a write faster, so a cache must be acknowledging early
+SYNC_FAST_SPINNING_S = 1e-3  # one rotation of a hard disk takes 4 to 11 ms
+SYNC_SLOW_S = 0.05  # every metadata change waits for an fsync
 MASTER_FREE_WARN, MASTER_FREE_FAIL = 1 << 30, 128 << 20  # bytes: the journal and two checkpoints must fit
 FILES_LEFT_MIN = 10_000  # inodes
-DESCRIPTORS_MIN = 4096 + 256  # of a daemon: connections and files
+DESCRIPTORS_MIN = 4096 + 256  # per daemon, for connections and files
 SWAPPINESS_MAX = 10
 MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
 NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "9p", "fuse.sshfs", "ceph", "glusterfs"})
@@ -28,11 +29,11 @@ NO_BARRIERS = frozenset({"nobarrier", "barrier=0"})
 
 
 @dataclass(frozen=True, slots=True)
-class FolderFacts:
+class DirectoryFacts:
     """A data directory on this machine.
 
-    `is_foreign`: it belongs to another user, whose daemon may well use what this one cannot. `sync_s`: the median time
-    of a small synced write, None: not measured.
+    `is_foreign` means that another user owns it, so the daemon may have access although this process does not.
+    `sync_s` is the median latency of a small write with fsync, or None if it was not measured.
     """
 
     path: str
@@ -54,10 +55,13 @@ class FolderFacts:
 
 @dataclass(frozen=True, slots=True)
 class MachineFacts:
-    """This machine. `descriptors`: the limit on open files by who has it. `loopback_names`: names of nodes that lead
-    to a loopback address here, and that address."""
+    """The properties of this machine that `dfs doctor` checks.
 
-    folders: tuple[FolderFacts, ...] = ()
+    `descriptors` maps each daemon, and the current shell, to its open file limit. `loopback_names` maps host names of
+    nodes to the loopback address that they resolve to here.
+    """
+
+    directories: tuple[DirectoryFacts, ...] = ()
     descriptors: Mapping[str, int] = field(default_factory=dict)
     swap_size: int = 0
     swappiness: int = 60
@@ -70,50 +74,52 @@ class MachineFacts:
 
 
 def judge_config(config: ClusterConfig) -> Iterator[Finding]:
-    """Judge what a correct cluster.ini says."""
+    """Check a valid cluster.ini for risky settings."""
     where = str(config.source)
     masters, servers = len(config.masters), len(config.chunk_servers)
     for text in config.warnings:
         what = text.removeprefix(f"{config.source}: ")
         if not what.startswith("fsync"):
-            yield warn("config", where, what, "it is legal, and rarely meant", "change it, or know why not")
+            yield warn("config", where, what, "this is valid but rarely intended", "change it unless it is deliberate")
     if not config.warnings:
         nodes = f"{count_text(masters, 'master')}, {count_text(servers, 'chunk server')}"
         yield ok("config", where, f"{nodes}, replication {config.replication}")
     if not config.fsync:
-        why = "a power cut loses writes that were acknowledged, and can damage the masters' journals"
-        yield warn("fsync", where, "fsync = no", why, "set fsync = yes, restart the daemons one at a time")
-    yield from _judge_layout(config)
+        why = "a power failure loses acknowledged writes and can corrupt the masters' journals"
+        yield warn("fsync", where, "fsync = no", why, "set fsync = yes, then restart the daemons one at a time")
+    yield from _check_layout(config)
 
 
-def _judge_layout(config: ClusterConfig) -> Iterator[Finding]:
+def _check_layout(config: ClusterConfig) -> Iterator[Finding]:
     where, servers = str(config.source), config.chunk_servers
     hosts = [host_of(server.address) for server in servers]
     racks = Counter(server.rack for server in servers)
     wanted = config.replication
     if all(is_loopback(host) for host in (*hosts, *(host_of(master.address) for master in config.masters))):
-        yield ok("layout", where, "all nodes are on this machine: good for trying out, it survives no machine's death")
+        yield ok("layout", where, "all nodes are on this machine: fine for evaluation, but a single point of failure")
     elif servers:
         master_hosts = Counter(host_of(master.address) for master in config.masters)
         crowded = [host for host, count in master_hosts.items() if 2 * count > len(config.masters) > 1]
         if crowded:
             what = f"a majority of the masters is on one machine ({crowded[0]})"
-            why = "its death stops every change and every read of names"
-            yield warn("layout", where, what, why, "put each master on a machine of its own")
+            why = "if that machine fails, the namespace cannot be read or changed"
+            yield warn("layout", where, what, why, "run each master on a separate machine")
         if wanted > 1 and len(set(hosts)) < min(wanted, len(servers)):
             machines = count_text(len(set(hosts)), "machine")
             what = f"{len(servers)} chunk servers are on {machines}, replication is {wanted}"
-            todo = "give chunk servers of one machine the same rack, and have more machines than replicas"
-            yield warn("layout", where, what, "two replicas of a chunk may be on one machine and die together", todo)
+            todo = "give chunk servers on the same machine the same rack, and use more machines than replicas"
+            yield warn("layout", where, what, "one machine failure may lose two replicas of a chunk", todo)
     if wanted > 1 and len(servers) > wanted and len(racks) == 1:
         what = f"all {len(servers)} chunk servers are in one rack ({next(iter(racks))})"
-        why = "one switch or one power line takes all replicas of a chunk"
-        yield warn("layout", where, what, why, "set rack = … in each [chunk:NAME] section by what fails together")
+        why = "one switch or power failure can make all replicas of a chunk unavailable"
+        yield warn("layout", where, what, why, "set `rack` in each [chunk:NAME] section to the server's failure domain")
     elif len(racks) > 1:
-        told = ", ".join(f"{name} {count}" for name, count in racks.items())
-        yield ok("layout", where, f"{len(racks)} racks: {told}")
+        summary = ", ".join(f"{name} {count}" for name, count in racks.items())
+        yield ok("layout", where, f"{len(racks)} racks: {summary}")
     if 1 < wanted == len(servers):
-        why = "when one is lost, no other can take its replicas: everything stays under-replicated until it is back"
+        why = (
+            "if a server fails, there is no spare to re-replicate to, so chunks stay under-replicated until it returns"
+        )
         todo = "add a chunk server"
         yield warn("layout", where, f"replication {wanted} with {len(servers)} chunk servers", why, todo)
 
@@ -121,153 +127,153 @@ def _judge_layout(config: ClusterConfig) -> Iterator[Finding]:
 def judge_secret(
     where: str, error: DfsError | None, *, is_folder_open: bool = False, is_edited: bool = False
 ) -> Iterator[Finding]:
-    """Say what is wrong with a secret file; `is_edited`: an editor put a byte-order mark before the secret."""
+    """Check the secret file. `is_edited` means that it starts with a byte-order mark, as some editors add."""
     if error is not None:
         yield fail(
             "secret",
             where,
             error.message,
-            "without it no node lets this one in, and whoever reads it is inside",
-            "the same file on every node, with mode 0600 and the daemons' user as owner, or 0640, root and their group",
+            "nodes reject clients without the secret, and any user who can read it has full access",
+            "use the same file on every node: mode 0600 owned by the daemons' user, or 0640 with root and their group",
         )
     elif is_folder_open:
-        why = "they can replace the file, and lock every node out at its next start"
-        yield warn("secret", where, "its folder can be written by others", why, "chmod go-w the folder")
+        why = "they can replace the secret, which locks every node out at its next start"
+        todo = f"run `chmod go-w {shell_quote(str(Path(where).parent))}`"
+        yield warn("secret", where, "its directory is writable by other users", why, todo)
     elif is_edited:
-        why = "the mark counts as a part of the secret: a copy without it is another one, which no node here knows"
+        why = "the mark is part of the secret, so a copy without it is rejected by the nodes that have it"
         yield warn("secret", where, "begins with a byte-order mark", why, "copy the file itself from another node")
     else:
-        yield ok("secret", where, "readable, and not by strangers")
+        yield ok("secret", where, "readable, and protected from other users")
 
 
 # --- this machine
 
 
 def judge_machine(facts: MachineFacts, config: ClusterConfig) -> Iterator[Finding]:
-    for folder in facts.folders:
-        yield from _judge_folder(folder, config)
-    yield from _judge_syncs(facts.folders)
-    yield from _judge_shared_disks(facts.folders)
-    for who, limit in facts.descriptors.items():
+    for directory in facts.directories:
+        yield from _check_directory(directory, config)
+    yield from _check_fsync_per_disk(facts.directories)
+    yield from _check_shared_disks(facts.directories)
+    for process, limit in facts.descriptors.items():
         if limit < DESCRIPTORS_MIN:
-            why = "when they are used up, connections are refused and disks look broken"
+            why = "when file descriptors run out, connections are refused and disks appear to have failed"
             todo = "raise `ulimit -n` (LimitNOFILE in the unit) to 65536"
-            yield warn("limits", who, f"at most {limit} open files", why, todo)
+            yield warn("limits", process, f"at most {limit} open files", why, todo)
         else:
-            yield ok("limits", who, f"{limit} open files")
+            yield ok("limits", process, f"{limit} open files")
     if facts.has_master:
-        yield from _judge_memory(facts)
+        yield from _check_memory(facts)
     for name, address in facts.loopback_names.items():
         why = "a node that listens there cannot be reached from other machines"
-        todo = f"in /etc/hosts, give {name} its real address (Debian's installer writes 127.0.1.1)"
-        yield warn("ports", name, f"on this machine that name leads to {address}", why, todo)
+        todo = f"map {name} to its real address in /etc/hosts (the Debian installer writes 127.0.1.1)"
+        yield warn("ports", name, f"the host name resolves to {address} on this machine", why, todo)
 
 
-def _judge_memory(facts: MachineFacts) -> Iterator[Finding]:
+def _check_memory(facts: MachineFacts) -> Iterator[Finding]:
     swaps = bool(facts.swap_size) and facts.swappiness > SWAPPINESS_MAX
     if facts.overcommit == 2:
-        what = "2: the kernel promises no memory that it does not have"
-        why = "a master writes checkpoints from a forked copy of itself; the fork fails when the state is large"
+        what = "2: memory overcommit is disabled"
+        why = "a master forks to write checkpoints, and the fork fails when its state is large"
         yield warn("memory", "vm.overcommit_memory", what, why, "sysctl vm.overcommit_memory=0")
     if swaps:
         what = f"{facts.swappiness}, with {facts.swap_size >> 20} MiB of swap"
-        why = "a master that is swapped out stands still, and loses the leadership"
+        why = "a master that is swapped out stalls and loses leadership"
         todo = "sysctl vm.swappiness=1, or swapoff -a on machines with masters"
         yield warn("memory", "vm.swappiness", what, why, todo)
     if not swaps and facts.overcommit != 2:
-        yield ok("memory", "this machine", "swapping and overcommit do not harm masters")
+        yield ok("memory", "this machine", "swap and overcommit settings are suitable for masters")
 
 
-def _judge_folder(folder: FolderFacts, config: ClusterConfig) -> Iterator[Finding]:
-    where = f"{folder.node}: {folder.path}"
+def _check_directory(directory: DirectoryFacts, config: ClusterConfig) -> Iterator[Finding]:
+    where = f"{directory.node}: {directory.path}"
     misread = {str(path): looks_like for path, looks_like in config.misread_folders}
-    if not folder.exists and folder.path in misread:
-        why = f"it looks like {misread[folder.path]}, so its daemon does not make it, and does not start"
-        yield fail("disk", where, "not there", why, "write a plain path, or make the folder if it is meant so")
+    if not directory.exists and directory.path in misread:
+        why = f"the path looks like {misread[directory.path]}, so the daemon refuses to create it and does not start"
+        yield fail("disk", where, "does not exist", why, "use a plain path, or create the directory if it is correct")
         return
-    if not folder.exists:
-        yield ok("disk", where, "not there yet: it is made at the first start")
+    if not directory.exists:
+        yield ok("disk", where, "does not exist yet; the daemon creates it at its first start")
         return
-    if folder.is_foreign:
-        yield ok("disk", where, "not measured: it belongs to another user; root can look")
+    if directory.is_foreign:
+        yield ok("disk", where, "not checked: owned by another user; run as root to check it")
         return
-    if folder.error or not folder.is_writable:
-        why = "its daemon cannot start, or takes this disk out of use"
-        todo = "mend or mount the disk; chown the folder to the user of the daemon"
-        yield fail("disk", where, folder.error or "this user cannot write there", why, todo)
+    if directory.error or not directory.is_writable:
+        why = "the daemon cannot start, or stops using this disk"
+        todo = "repair or mount the disk, and chown the directory to the daemon's user"
+        yield fail("disk", where, directory.error or "not writable by the current user", why, todo)
         return
-    yield _judge_room(folder, where, config)
-    if folder.files_left < FILES_LEFT_MIN:
-        what = f"{count_text(folder.files_left, 'more file fits', 'more files fit')} on the file system"
-        why = "every chunk is a file; without inodes the disk is full, whatever space is left"
-        yield warn("disk", where, what, why, "make a file system with more inodes, or delete other files")
+    yield _check_free_space(directory, where, config)
+    if directory.files_left < FILES_LEFT_MIN:
+        what = f"{count_text(directory.files_left, 'free inode')} on the file system"
+        why = "chunks are stored as files, so the disk is full when inodes run out, even with free space"
+        yield warn("disk", where, what, why, "delete other files, or create a file system with more inodes")
 
 
-def _judge_syncs(folders: Sequence[FolderFacts]) -> Iterator[Finding]:
-    """Judge each disk once, however many nodes have their folders on it."""
-    by_disk: dict[int, list[FolderFacts]] = {}
-    for folder in folders:
-        if folder.exists and not folder.error and folder.is_writable:
-            by_disk.setdefault(folder.device, []).append(folder)
+def _check_fsync_per_disk(directories: Sequence[DirectoryFacts]) -> Iterator[Finding]:
+    """Check fsync once per disk, even if several nodes share the disk."""
+    by_disk: dict[int, list[DirectoryFacts]] = {}
+    for directory in directories:
+        if directory.exists and not directory.error and directory.is_writable:
+            by_disk.setdefault(directory.device, []).append(directory)
     for shared in by_disk.values():
-        nodes = names_text(dict.fromkeys(folder.node for folder in shared))
-        yield _judge_sync(shared[0], f"{nodes}: the disk of {shared[0].path}")
+        nodes = names_text(dict.fromkeys(directory.node for directory in shared))
+        yield _check_fsync(shared[0], f"{nodes}: the disk of {shared[0].path}")
 
 
-def _judge_room(folder: FolderFacts, where: str, config: ClusterConfig) -> Finding:
-    shown = (
-        f"{size_text(folder.free)} of {size_text(folder.capacity)} free ({folder.file_system or 'unknown file system'})"
-    )
-    if folder.is_master:
-        if folder.free >= MASTER_FREE_WARN:
+def _check_free_space(directory: DirectoryFacts, where: str, config: ClusterConfig) -> Finding:
+    file_system = directory.file_system or "unknown file system"
+    shown = f"{size_text(directory.free)} of {size_text(directory.capacity)} free ({file_system})"
+    if directory.is_master:
+        if directory.free >= MASTER_FREE_WARN:
             return ok("disk", where, shown)
-        make, why = fail if folder.free < MASTER_FREE_FAIL else warn, "a master whose journal cannot be written stops"
-        return make("disk", where, shown, why, "free space, or move data_dir to a larger disk")
-    left = folder.free - config.disk_reserve
+        make, why = fail if directory.free < MASTER_FREE_FAIL else warn, "a master stops if it cannot write its journal"
+        return make("disk", where, shown, why, "free some space, or move data_dir to a larger disk")
+    left = directory.free - config.disk_reserve
     if left < config.chunk_size:
-        what = f"full: {shown}, {size_text(config.disk_reserve)} of it kept (disk_reserve)"
+        what = f"full: {shown}, {size_text(config.disk_reserve)} of it reserved (disk_reserve)"
         todo = "free space with `dfs expunge`, add a disk to data_dirs, or add a chunk server"
-        return fail("disk", where, what, "no new chunk goes there", todo)
-    if left < max(10 * config.chunk_size, folder.capacity // 20):
-        why = "repair needs room on the servers that are left when one is lost"
+        return fail("disk", where, what, "the disk receives no new chunks", todo)
+    if left < max(10 * config.chunk_size, directory.capacity // 20):
+        why = "when a server fails, re-replication needs free space on the remaining servers"
         return warn("disk", where, f"nearly full: {shown}", why, "add a disk or a chunk server before it is full")
     return ok("disk", where, shown)
 
 
-def _judge_sync(folder: FolderFacts, where: str) -> Finding:
-    """Judge whether what is synced there is safe from a power cut, by what the medium can do."""
-    topic, doing = "fsync", "put data_dir(s) on a local disk"
-    lost = "a power cut loses writes that were acknowledged"
-    if folder.file_system in MEMORY_FILE_SYSTEMS:
-        return fail(topic, where, f"it lies in memory ({folder.file_system})", f"{lost}: all of them", doing)
-    if folder.file_system in NETWORK_FILE_SYSTEMS:
-        what = f"it is on a network ({folder.file_system})"
-        return warn(topic, where, what, "one failure takes all, and syncs lie", doing)
-    if bad := sorted(folder.mount_options & NO_BARRIERS):
+def _check_fsync(directory: DirectoryFacts, where: str) -> Finding:
+    """Check whether fsync is durable on a disk, based on its file system, mount options and measured latency."""
+    topic, fix = "fsync", "put data_dir or data_dirs on a local disk"
+    lost = "a power failure loses acknowledged writes"
+    if directory.file_system in MEMORY_FILE_SYSTEMS:
+        return fail(topic, where, f"in-memory file system ({directory.file_system})", f"{lost}: all of them", fix)
+    if directory.file_system in NETWORK_FILE_SYSTEMS:
+        what = f"network file system ({directory.file_system})"
+        return warn(topic, where, what, "it is a single point of failure, and fsync may not be durable", fix)
+    if bad := sorted(directory.mount_options & NO_BARRIERS):
         why = f"the disk's cache is never flushed: {lost}"
-        return fail(topic, where, f"mounted with {bad[0]}", why, "mount it without")
-    if folder.sync_s is None:
-        return ok(topic, where, "not measured: this file system has no unnamed files")
-    rate = f"a synced write takes {duration_text(folder.sync_s)}"
-    limit_s = SYNC_FAST_SPINNING_S if folder.is_spinning else SYNC_FAST_S
-    if folder.sync_s < limit_s:
-        medium = "a spinning disk, which turns once in 4 to 11 ms" if folder.is_spinning else "any medium"
-        why = f"a cache says that it is done before it is. Unless that cache survives a power cut, {lost}"
-        todo = "switch the write cache off (hdparm -W 0), or be sure of its battery; for virtual disks, of the host"
+        return fail(topic, where, f"mounted with {bad[0]}", why, "remount without this option")
+    if directory.sync_s is None:
+        return ok(topic, where, "not measured: the file system does not support O_TMPFILE")
+    rate = f"a write with fsync takes {duration_text(directory.sync_s)}"
+    limit_s = SYNC_FAST_SPINNING_S if directory.is_spinning else SYNC_FAST_S
+    if directory.sync_s < limit_s:
+        medium = "a hard disk (4 to 11 ms per rotation)" if directory.is_spinning else "any medium"
+        why = f"a write cache acknowledges early; unless that cache is non-volatile, {lost}"
+        todo = "disable the write cache (hdparm -W 0) or check its battery; for a virtual disk, check the host"
         return warn(topic, where, f"{rate}: too fast for {medium}", why, todo)
-    if folder.sync_s > SYNC_SLOW_S:
-        why = "every change of names waits for it on a majority of masters, every put on each server of its chain"
-        return warn(topic, where, f"{rate}: slow", why, "a disk with fast syncs; is something else writing to it?")
+    if directory.sync_s > SYNC_SLOW_S:
+        why = "metadata changes wait for fsync on a majority of masters, and data writes wait for it on every replica"
+        return warn(topic, where, f"{rate}: slow", why, "use a faster disk, or stop other processes that write to it")
     return ok(topic, where, rate)
 
 
-def _judge_shared_disks(folders: Sequence[FolderFacts]) -> Iterator[Finding]:
-    by_disk: dict[tuple[str, int], list[FolderFacts]] = {}
-    for folder in folders:
-        if folder.exists and not folder.error and not folder.is_master:
-            by_disk.setdefault((folder.node, folder.device), []).append(folder)
+def _check_shared_disks(directories: Sequence[DirectoryFacts]) -> Iterator[Finding]:
+    by_disk: dict[tuple[str, int], list[DirectoryFacts]] = {}
+    for directory in directories:
+        if directory.exists and not directory.error and not directory.is_master:
+            by_disk.setdefault((directory.node, directory.device), []).append(directory)
     for (node, _), shared in by_disk.items():
         if len(shared) > 1:
-            what = f"{', '.join(folder.path for folder in shared[: findings.NAMES_MAX])} are on one disk"
-            why = "they fill, slow down and die together; more folders on one disk bring nothing"
-            yield warn("disk", node, what, why, "one folder for each disk in data_dirs")
+            what = f"{', '.join(directory.path for directory in shared[: findings.NAMES_MAX])} are on one disk"
+            why = "they share space and bandwidth and fail together, so the extra directories have no benefit"
+            yield warn("disk", node, what, why, "list one directory per disk in data_dirs")

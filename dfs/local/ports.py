@@ -1,9 +1,9 @@
-"""Free loopback ports for clusters that live for a while on this machine, and a cluster.ini on such ports.
+"""Allocate free loopback ports for temporary clusters, and generate a cluster.ini that uses them.
 
-A probe alone is not enough where several processes run clusters at once: the port of a daemon that was killed a moment
-ago is free, and would be taken from under its restart. So each process claims a block of its own for as long as it
-lives, by a name in the place where the ports are, too: the network namespace, whoever the user is and wherever
-temporary files go.
+Probing is not enough when several processes run clusters concurrently: the port of a daemon that was just killed looks
+free, and another process could take it before the restart. Each process therefore reserves a block of ports for its
+lifetime by binding an abstract Unix socket. Like the ports, that socket is scoped to the network namespace and does not
+depend on the user or on TMPDIR.
 """
 
 from __future__ import annotations
@@ -20,42 +20,41 @@ from dfs.errors import DfsError
 from dfs.formatting import count_text
 
 LOOPBACK: Final = "127.0.0.1"
-PORTS = range(20_000, 32_000)  # below the ports that the system hands out to outgoing connections
-BLOCK_SIZE = 400  # ports of one process: about thirty clusters until the first port comes round again
+PORTS = range(20_000, 32_000)  # below the ephemeral port range
+BLOCK_SIZE = 400  # ports per process: about thirty clusters before a port is reused
 
-HUNDREDS = (*range(84, 100), *range(20, 84))  # for clusters of people; four digits, so that one replaces another
+PORT_PREFIXES = (*range(84, 100), *range(20, 84))  # prefixes of four-digit ports, so that sed can swap one for another
 
 
 def free_ports(count: int) -> list[int]:
-    """Return different loopback ports that nobody listens on, that no other such process was given, and that no
-    outgoing connection takes by chance."""
-    turn = _turn()
+    """Return `count` distinct unused loopback ports from this process's reserved block."""
+    ports = _port_cycle()
     chosen: list[int] = []
-    for port in (next(turn) for _ in range(BLOCK_SIZE)):
+    for port in (next(ports) for _ in range(BLOCK_SIZE)):
         if _is_free(port):
             chosen.append(port)
             if len(chosen) == count:
                 return chosen
-    raise DfsError(f"no {count_text(count, 'free port')} in a block of {BLOCK_SIZE} on 127.0.0.1")
+    raise DfsError(f"cannot find {count_text(count, 'free port')} in a block of {BLOCK_SIZE} on 127.0.0.1")
 
 
-def other_hundred(addresses: Collection[str]) -> tuple[int, int] | None:
-    """Return the hundred in which all ports of a local cluster are (74 for 7401 to 7424), and one where they are free.
+def other_port_prefix(addresses: Collection[str]) -> tuple[int, int] | None:
+    """Return the common prefix of a local cluster's ports (74 for 7401 to 7424) and a prefix at which all are free.
 
-    None when they are in several, on other machines, or when there is no such hundred.
+    Returns None if the ports have no common prefix, an address is not on loopback, or no other prefix is free.
     """
-    places = [split_address(address) for address in addresses]
-    hundreds = {port // 100 for _, port in places}
-    if len(hundreds) != 1 or not hundreds <= set(HUNDREDS) or not all(is_loopback(host) for host, _ in places):
+    endpoints = [split_address(address) for address in addresses]
+    prefixes = {port // 100 for _, port in endpoints}
+    if len(prefixes) != 1 or not prefixes <= set(PORT_PREFIXES) or not all(is_loopback(host) for host, _ in endpoints):
         return None
-    for hundred in HUNDREDS:
-        if hundred not in hundreds and all(_is_free(100 * hundred + port % 100, host) for host, port in places):
-            return hundreds.pop(), hundred
+    for prefix in PORT_PREFIXES:
+        if prefix not in prefixes and all(_is_free(100 * prefix + port % 100, host) for host, port in endpoints):
+            return prefixes.pop(), prefix
     return None
 
 
 @cache
-def _turn() -> Iterator[int]:
+def _port_cycle() -> Iterator[int]:
     for first in PORTS[::BLOCK_SIZE]:
         claim = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         try:
@@ -63,14 +62,14 @@ def _turn() -> Iterator[int]:
         except OSError:
             claim.close()
             continue
-        claim.detach()  # held until this process ends
+        claim.detach()  # keep the reservation until this process exits
         return cycle(range(first, first + BLOCK_SIZE))
-    raise DfsError(f"all {len(PORTS) // BLOCK_SIZE} blocks of ports for local clusters are taken; too many run at once")
+    raise DfsError(f"too many local clusters are running: all {len(PORTS) // BLOCK_SIZE} port blocks are in use")
 
 
 def _is_free(port: int, host: str = "127.0.0.1") -> bool:
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as daemons do: ended connections are in no way
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as the daemons do, to ignore TIME_WAIT
         try:
             probe.bind((host, port))
         except OSError:
@@ -78,7 +77,7 @@ def _is_free(port: int, host: str = "127.0.0.1") -> bool:
     return True
 
 
-_FAST: Final = {  # the defaults are for machines rooms apart
+_FAST: Final = {  # the defaults are tuned for a real network
     "replication": "3",
     "disk_reserve": "64 MiB",
     "heartbeat_interval": "300 ms",
@@ -96,7 +95,7 @@ def cluster_ini(
     settings: Mapping[str, str],
     hosts: Mapping[str, str] = MappingProxyType({}),
 ) -> str:
-    """Return the text of a cluster.ini on free ports, quick to notice deaths; on loopback where `hosts` is silent."""
+    """Return a cluster.ini with free ports and short failure timeouts. Nodes not in `hosts` listen on loopback."""
     ports = iter(free_ports(2 * masters + chunk_servers))
     values = {"name": "test", "secret_file": "cluster.secret", "run_dir": "run", **_FAST, **settings}
     lines = ["[cluster]", *(f"{key} = {value}" for key, value in values.items())]
@@ -105,7 +104,7 @@ def cluster_ini(
         lines += [f"[master:m{number}]", f"data_dir = m{number}"]
         lines += [f"address = {host}:{next(ports)}", f"raft_address = {host}:{next(ports)}"]
     for number in range(1, chunk_servers + 1):
-        folders = ", ".join(f"c{number}/disk{disk}" for disk in range(1, disks + 1))
-        lines += [f"[chunk:c{number}]", f"data_dirs = {folders}", f"rack = r{number}"]
+        directories = ", ".join(f"c{number}/disk{disk}" for disk in range(1, disks + 1))
+        lines += [f"[chunk:c{number}]", f"data_dirs = {directories}", f"rack = r{number}"]
         lines += [f"address = {hosts.get(f'c{number}', LOOPBACK)}:{next(ports)}"]
     return "\n".join(lines) + "\n"

@@ -1,10 +1,10 @@
-"""Name a process so surely that no other one is ever signalled in its place.
+"""Start, identify and signal daemon processes safely despite pid reuse.
 
-A pid alone is recycled. A mark holds the start time from /proc as well, and signals go through a pidfd that is opened
-before the mark is checked, so that the process meant and the process signalled are one.
+A `ProcessMark` combines the pid with the process start time and the boot ID. Signals are sent through a pidfd that is
+opened before the identity is verified, so they cannot reach another process that reuses the pid.
 
-`m1.pid` holds the pid alone, for `kill $(cat m1.pid)`; the rest stands in `m1.mark`. Cleaners of /tmp remove both, and
-the process runs on: it is found by the log file that its environment names, `m1.log` in the same folder.
+`m1.pid` contains only the pid, for `kill $(cat m1.pid)`; `m1.mark` contains the full identity. If a /tmp cleaner
+removes both files, the process is found again by the log path in its environment, `m1.log` in the same directory.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dfs.system.syscalls import pidfd_open, pidfd_send_signal
 MARK_SUFFIX = ".mark"
 LOG_SUFFIX = ".log"
 _PROC = Path("/proc")
-_DEAD_STATES = frozenset("ZX")  # a zombie, and one that is vanishing
+_DEAD_STATES = frozenset("ZX")  # zombie and dead
 _MARK_SIZE_MAX = 256  # bytes of a pid file
 _IN_NEW_SESSION = (sys.executable, "-IS", "-c", "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])")
 _DEFAULT_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGCHLD)
@@ -36,7 +36,7 @@ _DEFAULT_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
 
 @dataclass(frozen=True, slots=True)
 class ProcessMark:
-    """One process of one boot of this machine. `start_ticks`: field 22 of /proc/<pid>/stat."""
+    """The identity of a process, unique across pid reuse and reboots. `start_ticks` is field 22 of /proc/PID/stat."""
 
     pid: int
     start_ticks: int
@@ -44,16 +44,18 @@ class ProcessMark:
 
     @classmethod
     def of(cls, pid: int) -> ProcessMark | None:
-        """Return the mark of the process that has `pid` now, None when there is none (or only its zombie)."""
+        """Return the identity of the process with this pid, or None if it does not exist or is a zombie."""
         found = _state_and_start(pid)
         return None if found is None or found[0] in _DEAD_STATES else cls(pid, found[1], _boot_id())
 
     @classmethod
     def load(cls, path: Path) -> ProcessMark | None:
-        """Return the mark of a pid file, None when there is none of ours. A lost file of a running process is made
-        anew."""
+        """Return the identity in a pid file, or None if there is no valid one.
+
+        If the file is missing but its daemon is running, the file is recreated.
+        """
         try:
-            return cls._read(path) or cls._found(path)
+            return cls._read(path) or cls._rediscover(path)
         except OSError as error:
             raise ConfigError(f"cannot read the pid file {path}: {error.strerror or error}") from None
 
@@ -70,17 +72,17 @@ class ProcessMark:
             return None
 
     @classmethod
-    def _found(cls, path: Path) -> ProcessMark | None:
+    def _rediscover(cls, path: Path) -> ProcessMark | None:
         mark = _spawned(int(time.monotonic())).get(os.fsencode(path.with_suffix(LOG_SUFFIX)))
         if mark is None or not mark.is_running:
             return None
-        with contextlib.suppress(ConfigError, OSError):  # its folder may be gone, too
-            if (_PROC / str(mark.pid)).stat().st_uid == os.geteuid():  # root's files would be in its owner's way
+        with contextlib.suppress(ConfigError, OSError):  # the directory may have been removed too
+            if (_PROC / str(mark.pid)).stat().st_uid == os.geteuid():  # root-owned files would lock the owner out
                 mark.save(path)
         return mark
 
     def save(self, path: Path) -> None:
-        """Write the pid file at once or not at all."""
+        """Write the pid file atomically."""
         try:
             _write(path.with_suffix(MARK_SUFFIX), f"{self.pid} {self.start_ticks} {self.boot_id}\n")
             _write(path, f"{self.pid}\n")
@@ -89,7 +91,7 @@ class ProcessMark:
 
     @property
     def is_running(self) -> bool:
-        """Whether this very process still runs; also collects its exit status when it was our child."""
+        """Whether the process is still running. Reaps it if it is a child that has exited."""
         found = _state_and_start(self.pid)
         if found is None or found[1] != self.start_ticks or self.boot_id != _boot_id():
             return False
@@ -100,7 +102,7 @@ class ProcessMark:
         return True
 
     def send(self, number: signal.Signals) -> bool:
-        """Signal this very process; return False when it is gone. Never reaches a successor of its pid."""
+        """Send a signal to the process; return False if it has exited. Safe against pid reuse."""
         try:
             pidfd = pidfd_open(self.pid)
         except ProcessLookupError:
@@ -118,7 +120,7 @@ class ProcessMark:
         return True
 
     def wait_ended(self, timeout_s: float) -> bool:
-        """Return whether the process has ended, waiting for it at most `timeout_s`."""
+        """Wait up to `timeout_s` for the process to exit, and return whether it did."""
         until = time.monotonic() + timeout_s
         try:
             pidfd = pidfd_open(self.pid)
@@ -136,9 +138,9 @@ class ProcessMark:
 
 
 def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> ProcessMark:
-    """Start a process in a session of its own, stdin empty, stdout and stderr appended to `output`.
+    """Start a process in a new session, with stdin from /dev/null and stdout and stderr appended to `output`.
 
-    It outlives this process. Signal mask and handlers start clean; no descriptor of ours is inherited.
+    The process outlives the caller, starts with default signal handling, and inherits no other file descriptors.
     """
     options: dict[str, Any] = {
         "file_actions": [
@@ -152,27 +154,27 @@ def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> P
     try:
         try:
             pid = os.posix_spawn(command[0], list(command), dict(environ), setsid=True, **options)
-        except NotImplementedError:  # this Python was built for older systems
+        except NotImplementedError:  # Python was built without POSIX_SPAWN_SETSID
             words = [*_IN_NEW_SESSION, *command]
             pid = os.posix_spawn(words[0], words, dict(environ), **options)
     except OSError as error:
         raise ConfigError(f"cannot start {command[0]} with output to {output}: {error.strerror or error}") from None
     mark = ProcessMark.of(pid)
-    if mark is None:  # it ended before we looked, and is our zombie
+    if mark is None:  # the child has already exited and must be reaped
         os.waitpid(pid, 0)
-        raise InternalError(f"{' '.join(command)} ended at once; see {output}")
+        raise InternalError(f"{' '.join(command)} exited immediately; see {output}")
     return mark
 
 
 @lru_cache(maxsize=1)
 def _spawned(_second: int) -> dict[bytes, ProcessMark]:
-    """Return the processes that `spawn` started and that have a log file, by its path; looked for once a second."""
+    """Return the daemons started by `spawn`, keyed by log path. The argument limits scans to one per second."""
     found = {}
     variable = FILE_VARIABLE.encode() + b"="
     for pid in (int(entry) for entry in os.listdir(_PROC) if entry.isdigit()):  # noqa: PTH208 - names are enough
-        with contextlib.suppress(OSError):  # it has ended, or is another user's
+        with contextlib.suppress(OSError):  # the process has exited or belongs to another user
             if os.getsid(pid) != pid:
-                continue  # a child of such a process, with the same environment
+                continue  # a daemon's child, which inherits the same environment
             environment = (_PROC / str(pid) / "environ").read_bytes().split(b"\0")
             logs = [entry.removeprefix(variable) for entry in environment if entry.startswith(variable)]
             mark = ProcessMark.of(pid) if logs else None
@@ -187,14 +189,14 @@ def _words(path: Path) -> list[str]:
 
 
 def _write(path: Path, text: str) -> None:
-    draft = path.with_name(f".{path.name}.{os.getpid()}")
-    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w") as file:
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w") as file:
         file.write(text)
-    draft.replace(path)
+    temporary.replace(path)
 
 
 def _state_and_start(pid: int) -> tuple[str, int] | None:
-    """Return the state letter and the start time of a process, None for a missing one."""
+    """Return the state letter and start time of a process, or None if it does not exist."""
     try:
         text = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, ProcessLookupError):
@@ -203,7 +205,7 @@ def _state_and_start(pid: int) -> tuple[str, int] | None:
         raise ConfigError(
             f"cannot read /proc/{pid}/stat: {error.strerror or error}; local clusters need /proc"
         ) from None
-    fields = text.rpartition(")")[2].split()  # the name before may hold anything, even ")"
+    fields = text.rpartition(")")[2].split()  # the command name may itself contain ")"
     return fields[0], int(fields[19])
 
 

@@ -1,4 +1,4 @@
-"""Does a local cluster start, stop, and never touch a process that is not its own?"""
+"""A local cluster starts and stops cleanly, and never signals a process that it did not start."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from dfs.local.process import ProcessMark, spawn
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 SLEEPER = [sys.executable, "-c", "import time; print('awake', flush=True); time.sleep(600)"]
-DEAF_SLEEPER = [
+SIGTERM_IGNORING_SLEEPER = [
     sys.executable,
     "-c",
     "import signal, time; signal.signal(15, signal.SIG_IGN); print('awake', flush=True); time.sleep(600)",
@@ -41,7 +41,7 @@ def config(tmp_path: Path) -> ClusterConfig:
 
 
 @pytest.fixture
-def stranger() -> Iterator[subprocess.Popen[bytes]]:
+def unrelated() -> Iterator[subprocess.Popen[bytes]]:
     """A process that no cluster started."""
     process = subprocess.Popen(SLEEPER, stdout=subprocess.PIPE)
     assert process.stdout is not None
@@ -66,7 +66,7 @@ def test_cluster_comes_up_healthy_and_goes_down_without_a_trace(tmp_path: Path) 
     with ClusterUnderTest(tmp_path) as cluster:
         pids = cluster.local.pids()
         assert set(pids) == {"m1", "m2", "m3", "c1", "c2", "c3", "c4"}
-        assert cluster.local.up() == [], "what runs is not started twice"
+        assert cluster.local.up() == [], "running daemons are not started again"
         assert cluster.local.pids() == pids
         assert stat.S_IMODE(cluster.config.secret_file.stat().st_mode) == 0o600
         with cluster.client() as client:
@@ -77,15 +77,13 @@ def test_cluster_comes_up_healthy_and_goes_down_without_a_trace(tmp_path: Path) 
         assert cluster.local.down() == []
 
 
-def test_daemons_do_not_stay_in_the_folder_where_they_were_started(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It may be a mounted one, which could not be unmounted then."""
+def test_daemons_change_to_the_root_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise they would keep that directory's file system from being unmounted."""
     (tmp_path / "used").mkdir()
     monkeypatch.chdir(tmp_path / "used")
     with ClusterUnderTest(tmp_path) as cluster:
-        folders = {name: str(Path(f"/proc/{pid}/cwd").readlink()) for name, pid in cluster.local.pids().items()}
-    assert set(folders.values()) == {"/"}, folders
+        directories = {name: str(Path(f"/proc/{pid}/cwd").readlink()) for name, pid in cluster.local.pids().items()}
+    assert set(directories.values()) == {"/"}, directories
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
@@ -111,24 +109,24 @@ def test_everything_killed_and_started_again_is_healthy_and_has_its_files(tmp_pa
             assert client.exists("/kept")
 
 
-def test_node_that_died_by_itself_is_told_from_one_that_was_stopped(tmp_path: Path) -> None:
+def test_crashed_node_is_distinguished_from_a_stopped_one(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, masters=1, chunk_servers=2, settings={"replication": "1"}) as cluster:
         cluster.stop("c2")
         assert cluster.local.died() == []
         cluster.wait_healthy()
         os.kill(cluster.local.pids()["c1"], signal.SIGKILL)
         wait_until(lambda: cluster.local.died() == ["c1"], 30, "the death of c1 is seen")
-        with pytest.raises(DfsError, match=r"c1 ended"):
+        with pytest.raises(DfsError, match=r"c1 exited"):
             cluster.wait_healthy()
         assert cluster.local.up() == ["c1", "c2"]
 
 
-def test_daemon_that_cannot_start_is_told_with_its_last_words(config: ClusterConfig) -> None:
-    config.masters[0].data_dir.write_text("a file where a folder belongs")
+def test_startup_failure_includes_the_logged_reason(config: ClusterConfig) -> None:
+    config.masters[0].data_dir.write_text("a file where a directory belongs")
     cluster = LocalCluster(config)
     cluster.log_path("m1").write_text("what an earlier run said\n")
     try:
-        with pytest.raises(DfsError, match=r"m1 ended while the cluster started: master m1 cannot use its data dir"):
+        with pytest.raises(DfsError, match=r"m1 exited during cluster startup: master m1 cannot use its data dir"):
             cluster.up(wait_s=30)
         assert "data directory" in cluster.reasons()["m1"]
     finally:
@@ -136,37 +134,37 @@ def test_daemon_that_cannot_start_is_told_with_its_last_words(config: ClusterCon
     assert cluster.pids() == {}
 
 
-def test_a_master_does_not_start_empty_in_a_folder_that_something_else_uses(config: ClusterConfig) -> None:
-    folder = config.masters[0].data_dir
-    folder.mkdir()
-    (folder / "journal").write_text("of another version")
+def test_master_refuses_a_data_directory_with_foreign_files(config: ClusterConfig) -> None:
+    directory = config.masters[0].data_dir
+    directory.mkdir()
+    (directory / "journal").write_text("of another version")
     cluster = LocalCluster(config)
     try:
-        with pytest.raises(DfsError, match=r"m1 ended[^\n]*contains 'journal' but no state"):
+        with pytest.raises(DfsError, match=r"m1 exited[^\n]*contains 'journal' but no state"):
             cluster.up(wait_s=30)
     finally:
         cluster.down()
-    assert [path.name for path in folder.iterdir()] == ["journal"]
+    assert [path.name for path in directory.iterdir()] == ["journal"]
 
 
-def test_recycled_pid_is_never_signalled(config: ClusterConfig, stranger: subprocess.Popen[bytes]) -> None:
+def test_recycled_pid_is_never_signalled(config: ClusterConfig, unrelated: subprocess.Popen[bytes]) -> None:
     cluster = LocalCluster(config)
-    mark = ProcessMark.of(stranger.pid)
+    mark = ProcessMark.of(unrelated.pid)
     assert mark is not None
     ProcessMark(mark.pid, mark.start_ticks - 1, mark.boot_id).save(cluster.pid_path("m1"))
     ProcessMark(mark.pid, mark.start_ticks, "another-boot").save(cluster.pid_path("c1"))
     assert cluster.pids() == {}
     assert cluster.died() == ["m1", "c1"]
     for name in ("m1", "c1"):
-        with pytest.raises(InvalidArgument, match="does not run"):
+        with pytest.raises(InvalidArgument, match="not running"):
             cluster.kill(name)
     assert cluster.down() == []
-    assert stranger.poll() is None
+    assert unrelated.poll() is None
     assert not cluster.pid_path("m1").exists()
 
 
 @pytest.mark.parametrize("content", ["", "12", "abc def ghi", "1 2", "\0\0\0"])
-def test_damaged_pid_file_means_nobody(config: ClusterConfig, content: str) -> None:
+def test_corrupt_pid_file_is_ignored(config: ClusterConfig, content: str) -> None:
     cluster = LocalCluster(config)
     cluster.pid_path("m1").write_text(content)
     assert ProcessMark.load(cluster.pid_path("m1")) is None
@@ -176,14 +174,14 @@ def test_damaged_pid_file_means_nobody(config: ClusterConfig, content: str) -> N
 
 def test_process_that_ignores_sigterm_is_killed_after_the_grace(config: ClusterConfig, tmp_path: Path) -> None:
     cluster = LocalCluster(config)
-    mark = spawn_ready(DEAF_SLEEPER, tmp_path / "out")
+    mark = spawn_ready(SIGTERM_IGNORING_SLEEPER, tmp_path / "out")
     mark.save(cluster.pid_path("c1"))
     assert cluster.pids() == {"c1": mark.pid}
     assert cluster.down(grace_s=0.2) == ["c1"]
     assert not mark.is_running
 
 
-def test_paused_process_is_ended_as_well(config: ClusterConfig, tmp_path: Path) -> None:
+def test_down_stops_a_paused_process(config: ClusterConfig, tmp_path: Path) -> None:
     cluster = LocalCluster(config)
     mark = spawn_ready(SLEEPER, tmp_path / "out")
     mark.save(cluster.pid_path("c1"))
@@ -196,17 +194,15 @@ def test_paused_process_is_ended_as_well(config: ClusterConfig, tmp_path: Path) 
 def test_spawned_process_has_a_session_of_its_own_and_no_input(tmp_path: Path) -> None:
     program = (
         "import os, sys, time; print('awake', os.getsid(0) == os.getpid(), repr(sys.stdin.read()), flush=True)"
-        "; time.sleep(2)"  # a process that ends before its mark is taken is another case
+        "; time.sleep(2)"  # stay alive until spawn has identified the process
     )
     mark = spawn([sys.executable, "-c", program], os.environ, tmp_path / "out")
     assert mark.wait_ended(30)
     assert (tmp_path / "out").read_text() == "awake True ''\n"
 
 
-def test_a_python_built_for_older_systems_runs_a_cluster_as_well(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Such are those of conda: without pidfds, and without `setsid` of `posix_spawn`."""
+def test_spawn_works_without_pidfd_and_setsid_support(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some builds, such as conda's, lack pidfd functions and the `setsid` option of `posix_spawn`."""
     real = os.posix_spawn
 
     def refuse_session(*arguments: Any, **options: Any) -> int:
@@ -226,27 +222,27 @@ def test_a_python_built_for_older_systems_runs_a_cluster_as_well(
     assert not mark.send(signal.SIGTERM)
 
 
-def test_two_starters_at_once_are_kept_apart(config: ClusterConfig) -> None:
+def test_concurrent_up_or_down_is_rejected(config: ClusterConfig) -> None:
     cluster = LocalCluster(config)
     with cluster._locked(), pytest.raises(Overloaded, match="another dfs up or down"):
         LocalCluster(config).down()
     assert LocalCluster(config).down() == []
 
 
-def test_unknown_node_is_told_with_the_known_ones(config: ClusterConfig) -> None:
+def test_unknown_node_error_lists_the_known_nodes(config: ClusterConfig) -> None:
     with pytest.raises(InvalidArgument, match="m1, c1"):
         LocalCluster(config).start("m9")
 
 
-def test_missing_health_is_told_by_name(config: ClusterConfig, stranger: subprocess.Popen[bytes]) -> None:
+def test_health_timeout_names_the_unresponsive_node(config: ClusterConfig, unrelated: subprocess.Popen[bytes]) -> None:
     cluster = LocalCluster(config)
     cluster.config.secret_file.touch(mode=0o600)
     cluster.config.secret_file.write_text("0" * 64)
-    mark = ProcessMark.of(stranger.pid)
+    mark = ProcessMark.of(unrelated.pid)
     assert mark is not None
-    mark.save(cluster.pid_path("m1"))  # runs, but is no master
+    mark.save(cluster.pid_path("m1"))  # a running process that is not a master
     try:
-        with pytest.raises(DeadlineExceeded, match="master m1 does not answer"):
+        with pytest.raises(DeadlineExceeded, match="master m1 does not respond"):
             cluster.wait_healthy(Deadline.after(0.2))
     finally:
         cluster.pid_path("m1").unlink()
@@ -273,13 +269,13 @@ def test_nothing_is_started_when_an_address_is_taken_and_the_error_names_node_an
 
 
 def test_a_lost_secret_is_not_replaced_while_daemons_run_with_it(
-    config: ClusterConfig, stranger: subprocess.Popen[bytes]
+    config: ClusterConfig, unrelated: subprocess.Popen[bytes]
 ) -> None:
     cluster = LocalCluster(config)
-    mark = ProcessMark.of(stranger.pid)
+    mark = ProcessMark.of(unrelated.pid)
     assert mark is not None
     mark.save(cluster.pid_path("m1"))
-    with pytest.raises(ConfigError, match=r"secret file .* is gone, and m1 still run"):
+    with pytest.raises(ConfigError, match=r"secret file .* is missing but still in use by m1"):
         cluster.up(wait_s=30)
     assert not config.secret_file.exists()
     cluster.pid_path("m1").unlink()

@@ -1,4 +1,4 @@
-"""Does the doctor find what is wrong, say why and what to do, and stay silent about what is right? By transcript."""
+"""`dfs doctor` reports each problem with its impact and fix, and reports nothing for a healthy setup."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dfs.ids import ServerId
 from dfs.local.cluster_findings import full_text, judge_cluster, judge_masters, judge_nodes
 from dfs.local.findings import Finding, Level
 from dfs.local.machine import is_writable_by_others, look_at_machine, measure_sync
-from dfs.local.machine_findings import FolderFacts, MachineFacts, judge_config, judge_machine, judge_secret
+from dfs.local.machine_findings import DirectoryFacts, MachineFacts, judge_config, judge_machine, judge_secret
 from dfs.local.state_findings import judge_folders, judge_state
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import (
@@ -41,7 +41,7 @@ RULES = HealingRules(1.0, 10.0, 60.0, 600.0, 86_400.0)
 
 
 def config_of(hosts: str = "ABC", racks: str = "1123", *, masters: str = "MNO", **settings: str) -> ClusterConfig:
-    """Return a cluster with one chunk server for each letter of `hosts`; a letter is a machine, "." is loopback."""
+    """Return a configuration with a chunk server per letter of `hosts`. A letter is a machine; "." is loopback."""
     ports = iter(range(7400, 7500))
 
     def address(letter: str) -> str:
@@ -56,8 +56,8 @@ def config_of(hosts: str = "ABC", racks: str = "1123", *, masters: str = "MNO", 
     return parse_config("\n".join(lines), Path("/x/cluster.ini"))
 
 
-def told(findings: Iterable[Finding]) -> list[str]:
-    """Return what is not OK, short; each must say why and what to do."""
+def problems(findings: Iterable[Finding]) -> list[str]:
+    """Summarize the findings that are not OK, and assert that each has an impact and a fix."""
     bad = [finding for finding in findings if finding.level is not Level.OK]
     assert all(finding.why and finding.todo for finding in bad)
     return [f"{finding.level.value} {finding.topic}: {finding.what}" for finding in bad]
@@ -66,8 +66,8 @@ def told(findings: Iterable[Finding]) -> list[str]:
 # --- configuration ------------------------------------------------------------------------------------
 
 
-def test_a_well_laid_out_cluster_has_nothing_to_complain_of() -> None:
-    assert told(judge_config(config_of("ABCD", "1122"))) == []
+def test_good_layout_has_no_warnings() -> None:
+    assert problems(judge_config(config_of("ABCD", "1122"))) == []
 
 
 @pytest.mark.parametrize(
@@ -95,115 +95,119 @@ def test_a_well_laid_out_cluster_has_nothing_to_complain_of() -> None:
         (config_of("....", "1122", masters="..."), []),
     ],
 )
-def test_what_is_legal_and_unwise_is_told(config: ClusterConfig, expected: list[str]) -> None:
-    assert told(judge_config(config)) == expected
+def test_risky_configuration_is_reported(config: ClusterConfig, expected: list[str]) -> None:
+    assert problems(judge_config(config)) == expected
 
 
-def test_secret_file_is_judged_with_its_folder() -> None:
-    assert told(judge_secret("/s", None)) == []
-    assert told(judge_secret("/s", ConfigError("/s has mode 0644"))) == ["FAIL secret: /s has mode 0644"]
-    assert told(judge_secret("/s", None, is_folder_open=True)) == ["WARN secret: its folder can be written by others"]
-    assert told(judge_secret("/s", None, is_edited=True)) == ["WARN secret: begins with a byte-order mark"]
+def test_secret_file_and_its_directory_are_checked() -> None:
+    assert problems(judge_secret("/s", None)) == []
+    assert problems(judge_secret("/s", ConfigError("/s has mode 0644"))) == ["FAIL secret: /s has mode 0644"]
+    assert problems(judge_secret("/s", None, is_folder_open=True)) == [
+        "WARN secret: its directory is writable by other users"
+    ]
+    (found,) = judge_secret("/my secrets/s", None, is_folder_open=True)
+    assert found.todo == "run `chmod go-w '/my secrets'`"
+    assert problems(judge_secret("/s", None, is_edited=True)) == ["WARN secret: begins with a byte-order mark"]
 
 
 # --- this machine -------------------------------------------------------------------------------------
 
-SOUND = FolderFacts(
+HEALTHY = DirectoryFacts(
     "/d", "c1", False, True, True, 1, 1000 * GIB, 500 * GIB, 1 << 30, "ext4", frozenset({"rw"}), False, 2e-4
 )
 
 
 @pytest.mark.parametrize(
-    ("folder", "expected"),
+    ("directory", "expected"),
     [
-        (SOUND, []),
-        (replace(SOUND, exists=False, sync_s=None), []),
-        (replace(SOUND, is_writable=False), ["FAIL disk: this user cannot write there"]),
-        (replace(SOUND, error="Input/output error"), ["FAIL disk: Input/output error"]),
-        (replace(SOUND, error="Permission denied", is_foreign=True), []),
+        (HEALTHY, []),
+        (replace(HEALTHY, exists=False, sync_s=None), []),
+        (replace(HEALTHY, is_writable=False), ["FAIL disk: not writable by the current user"]),
+        (replace(HEALTHY, error="Input/output error"), ["FAIL disk: Input/output error"]),
+        (replace(HEALTHY, error="Permission denied", is_foreign=True), []),
         (
-            replace(SOUND, free=GIB),
-            ["FAIL disk: full: 1.0 GiB of 1000.0 GiB free (ext4), 1.0 GiB of it kept (disk_reserve)"],
+            replace(HEALTHY, free=GIB),
+            ["FAIL disk: full: 1.0 GiB of 1000.0 GiB free (ext4), 1.0 GiB of it reserved (disk_reserve)"],
         ),
-        (replace(SOUND, free=40 * GIB), ["WARN disk: nearly full: 40.0 GiB of 1000.0 GiB free (ext4)"]),
-        (replace(SOUND, is_master=True, free=GIB // 2), ["WARN disk: 512.0 MiB of 1000.0 GiB free (ext4)"]),
-        (replace(SOUND, is_master=True, free=GIB // 16), ["FAIL disk: 64.0 MiB of 1000.0 GiB free (ext4)"]),
-        (replace(SOUND, files_left=500), ["WARN disk: 500 more files fit on the file system"]),
-        (replace(SOUND, file_system="tmpfs"), ["FAIL fsync: it lies in memory (tmpfs)"]),
-        (replace(SOUND, file_system="nfs4"), ["WARN fsync: it is on a network (nfs4)"]),
-        (replace(SOUND, mount_options=frozenset({"rw", "barrier=0"})), ["FAIL fsync: mounted with barrier=0"]),
-        (replace(SOUND, sync_s=2e-6), ["WARN fsync: a synced write takes 2 µs: too fast for any medium"]),
+        (replace(HEALTHY, free=40 * GIB), ["WARN disk: nearly full: 40.0 GiB of 1000.0 GiB free (ext4)"]),
+        (replace(HEALTHY, is_master=True, free=GIB // 2), ["WARN disk: 512.0 MiB of 1000.0 GiB free (ext4)"]),
+        (replace(HEALTHY, is_master=True, free=GIB // 16), ["FAIL disk: 64.0 MiB of 1000.0 GiB free (ext4)"]),
+        (replace(HEALTHY, files_left=500), ["WARN disk: 500 free inodes on the file system"]),
+        (replace(HEALTHY, file_system="tmpfs"), ["FAIL fsync: in-memory file system (tmpfs)"]),
+        (replace(HEALTHY, file_system="nfs4"), ["WARN fsync: network file system (nfs4)"]),
+        (replace(HEALTHY, mount_options=frozenset({"rw", "barrier=0"})), ["FAIL fsync: mounted with barrier=0"]),
+        (replace(HEALTHY, sync_s=2e-6), ["WARN fsync: a write with fsync takes 2 µs: too fast for any medium"]),
         (
-            replace(SOUND, sync_s=3e-4, is_spinning=True),
+            replace(HEALTHY, sync_s=3e-4, is_spinning=True),
             [
-                "WARN fsync: a synced write takes 300 µs: too fast for a spinning disk, which turns once in 4 to 11 ms",
+                "WARN fsync: a write with fsync takes 300 µs: too fast for a hard disk (4 to 11 ms per rotation)",
             ],
         ),
-        (replace(SOUND, sync_s=8e-3, is_spinning=True), []),
-        (replace(SOUND, sync_s=0.2), ["WARN fsync: a synced write takes 200.0 ms: slow"]),
-        (replace(SOUND, sync_s=None), []),
+        (replace(HEALTHY, sync_s=8e-3, is_spinning=True), []),
+        (replace(HEALTHY, sync_s=0.2), ["WARN fsync: a write with fsync takes 200.0 ms: slow"]),
+        (replace(HEALTHY, sync_s=None), []),
     ],
 )
-def test_a_data_directory_is_judged(folder: FolderFacts, expected: list[str]) -> None:
-    assert told(judge_machine(MachineFacts((folder,)), config_of("ABCD", "1122"))) == expected
+def test_data_directory_findings(directory: DirectoryFacts, expected: list[str]) -> None:
+    assert problems(judge_machine(MachineFacts((directory,)), config_of("ABCD", "1122"))) == expected
 
 
-def test_a_folder_that_no_daemon_makes_is_told() -> None:
+def test_missing_directory_with_a_suspicious_path_fails() -> None:
     config = replace(config_of("ABCD", "1122"), misread_folders=((Path("/d"), "a list"),))
-    missing = MachineFacts((replace(SOUND, exists=False, sync_s=None),))
-    assert told(judge_machine(missing, config)) == ["FAIL disk: not there"]
+    missing = MachineFacts((replace(HEALTHY, exists=False, sync_s=None),))
+    assert problems(judge_machine(missing, config)) == ["FAIL disk: does not exist"]
 
 
-def test_folders_of_one_server_on_one_disk_are_told_and_a_disk_is_judged_once() -> None:
-    folders = (SOUND, replace(SOUND, path="/e", sync_s=1e-6), replace(SOUND, node="c2", path="/f"))
-    assert told(judge_machine(MachineFacts(folders), config_of())) == ["WARN disk: /d, /e are on one disk"]
+def test_shared_disk_is_reported_and_checked_once() -> None:
+    directories = (HEALTHY, replace(HEALTHY, path="/e", sync_s=1e-6), replace(HEALTHY, node="c2", path="/f"))
+    assert problems(judge_machine(MachineFacts(directories), config_of())) == ["WARN disk: /d, /e are on one disk"]
 
 
-def test_limits_and_memory_are_judged_where_they_matter() -> None:
+def test_limit_and_memory_findings() -> None:
     config = config_of()
     facts = MachineFacts((), {"m1": 1024, "c1": 65536}, 4 * GIB, 60, 2, has_master=True)
-    assert told(judge_machine(facts, config)) == [
+    assert problems(judge_machine(facts, config)) == [
         "WARN limits: at most 1024 open files",
-        "WARN memory: 2: the kernel promises no memory that it does not have",
+        "WARN memory: 2: memory overcommit is disabled",
         "WARN memory: 60, with 4096 MiB of swap",
     ]
     named = MachineFacts(loopback_names={"node1": "127.0.1.1"})
-    assert told(judge_machine(named, config)) == ["WARN ports: on this machine that name leads to 127.0.1.1"]
-    assert told(judge_machine(replace(facts, has_master=False, descriptors={}), config)) == []
-    assert told(judge_machine(replace(facts, swappiness=1, overcommit=0, descriptors={}), config)) == []
+    assert problems(judge_machine(named, config)) == ["WARN ports: the host name resolves to 127.0.1.1 on this machine"]
+    assert problems(judge_machine(replace(facts, has_master=False, descriptors={}), config)) == []
+    assert problems(judge_machine(replace(facts, swappiness=1, overcommit=0, descriptors={}), config)) == []
 
 
-def test_this_machine_is_looked_at_without_leaving_a_trace(tmp_path: Path) -> None:
+def test_machine_inspection_leaves_no_files(tmp_path: Path) -> None:
     config = config_of("....", "1122", masters=".")
-    folder = tmp_path / "m1"
-    folder.mkdir()
-    config = replace(config, run_dir=tmp_path / "run", masters=(replace(config.masters[0], data_dir=folder),))
+    directory = tmp_path / "m1"
+    directory.mkdir()
+    config = replace(config, run_dir=tmp_path / "run", masters=(replace(config.masters[0], data_dir=directory),))
     facts = look_at_machine(config)
-    assert [(fact.node, fact.exists) for fact in facts.folders] == [
+    assert [(fact.node, fact.exists) for fact in facts.directories] == [
         ("m1", True),
         *[(f"c{number}", False) for number in range(1, 5)],
     ]
-    assert facts.folders[0].capacity > facts.folders[0].free > 0
+    assert facts.directories[0].capacity > facts.directories[0].free > 0
     assert facts.has_master
     assert facts.descriptors["this shell"] > 0
-    assert list(folder.iterdir()) == []
-    measured = measure_sync(folder)
+    assert list(directory.iterdir()) == []
+    measured = measure_sync(directory)
     assert measured is None or measured > 0
     assert measure_sync(tmp_path / "nowhere") is None
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a folder of another user")
-def test_a_folder_of_the_daemons_own_user_is_foreign_to_others_and_not_to_root() -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a directory for another user")
+def test_other_users_directory_is_foreign_except_to_root() -> None:
     config = config_of("....", "1122", masters=".")
-    with TemporaryDirectory() as above:  # where others than root may enter, unlike tmp_path
-        folder = Path(above, "m1")
-        folder.mkdir()
+    with TemporaryDirectory() as above:  # unlike tmp_path, reachable by other users
+        directory = Path(above, "m1")
+        directory.mkdir()
         os.chown(above, 1000, -1)
-        config = replace(config, run_dir=folder, masters=(replace(config.masters[0], data_dir=folder),))
-        assert not look_at_machine(config).folders[0].is_foreign
+        config = replace(config, run_dir=directory, masters=(replace(config.masters[0], data_dir=directory),))
+        assert not look_at_machine(config).directories[0].is_foreign
         os.seteuid(1001)
         try:
-            assert look_at_machine(config).folders[0].is_foreign
+            assert look_at_machine(config).directories[0].is_foreign
         finally:
             os.seteuid(0)
 
@@ -214,13 +218,13 @@ def test_only_addresses_of_this_machine_are_local() -> None:
     assert not is_own_address("no.such.host.invalid:1")
 
 
-def test_a_folder_that_others_may_write_to_is_seen(tmp_path: Path) -> None:
+def test_world_writable_directory_is_detected(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
     assert not is_writable_by_others(tmp_path)
     tmp_path.chmod(0o777)
     assert is_writable_by_others(tmp_path)
     tmp_path.chmod(0o1777)
-    assert not is_writable_by_others(tmp_path), "in a sticky folder only owners replace files"
+    assert not is_writable_by_others(tmp_path), "with the sticky bit, only a file's owner can replace it"
 
 
 # --- nodes --------------------------------------------------------------------------------------------
@@ -230,7 +234,7 @@ def answer(name: str, *, version: str = "1.0", offset_s: float = 0.0, node: str 
     return NodeAnswer(f"{name}:1", node or name, "chunk", version, offset_s, 0.001)
 
 
-def silent(name: str, error: DfsError) -> NodeAnswer:
+def unreachable(name: str, error: DfsError) -> NodeAnswer:
     return NodeAnswer(f"{name}:1", error=error)
 
 
@@ -242,12 +246,15 @@ def nodes(*answers: NodeAnswer) -> dict[str, NodeAnswer]:
     ("answers", "expected"),
     [
         (nodes(answer("m1"), answer("c1", offset_s=0.4)), []),
-        (nodes(answer("m1"), silent("c1", ConnectionFailed("nobody listens"))), ["FAIL ports: nobody listens"]),
-        (nodes(silent("c1", AuthenticationFailed("wrong secret"))), ["FAIL ports: wrong secret"]),
-        (nodes(answer("m1", node="m2")), ["FAIL ports: chunk m2 answers there"]),
+        (
+            nodes(answer("m1"), unreachable("c1", ConnectionFailed("connection refused"))),
+            ["FAIL ports: connection refused"],
+        ),
+        (nodes(unreachable("c1", AuthenticationFailed("wrong secret"))), ["FAIL ports: wrong secret"]),
+        (nodes(answer("m1", node="m2")), ["FAIL ports: chunk m2 responds at this address"]),
         (
             nodes(answer("m1"), answer("c1", version="0.9")),
-            ["WARN versions: this program is 1.0, nodes are 0.9: c1; 1.0: m1"],
+            ["WARN versions: this client is 1.0, nodes are 0.9: c1; 1.0: m1"],
         ),
         (
             nodes(answer("m1"), answer("m2"), answer("c1", offset_s=-5.0)),
@@ -259,56 +266,59 @@ def nodes(*answers: NodeAnswer) -> dict[str, NodeAnswer]:
         ),
         (
             nodes(answer("m1", offset_s=9.0), answer("m2", offset_s=9.0), answer("c1", offset_s=9.0)),
-            ["WARN clocks: 9.0 s behind the others"],  # it is this machine that is wrong
+            ["WARN clocks: 9.0 s behind the others"],  # this machine's clock is the wrong one
         ),
         (
-            nodes(silent("m1", NoRoute("no route")), silent("c1", NoRoute("no route"))),
-            ["FAIL ports: this machine has no route to them"],
+            nodes(unreachable("m1", NoRoute("no route")), unreachable("c1", NoRoute("no route"))),
+            ["FAIL ports: no route from this machine"],
         ),
         ({}, []),
     ],
 )
-def test_nodes_are_judged(answers: dict[str, NodeAnswer], expected: list[str]) -> None:
-    assert told(judge_nodes(answers, "1.0")) == expected
+def test_node_findings(answers: dict[str, NodeAnswer], expected: list[str]) -> None:
+    assert problems(judge_nodes(answers, "1.0")) == expected
 
 
-def test_a_daemon_that_refuses_to_run_is_told_with_its_reason() -> None:
-    answers = nodes(silent("m1", ConnectionFailed("nobody listens")), silent("m2", ConnectionFailed("nobody listens")))
-    assert told(judge_nodes(answers, "1.0", {"m1": "it ended: no room"})) == [
-        "FAIL ports: it ended: no room",
-        "FAIL ports: nobody listens",
+def test_exited_daemon_is_reported_with_its_reason() -> None:
+    answers = nodes(
+        unreachable("m1", ConnectionFailed("connection refused")),
+        unreachable("m2", ConnectionFailed("connection refused")),
+    )
+    assert problems(judge_nodes(answers, "1.0", {"m1": "exited: no room"})) == [
+        "FAIL ports: exited: no room",
+        "FAIL ports: connection refused",
     ]
 
 
-def test_who_has_the_wrong_secret_hears_of_that_and_of_no_old_complaint() -> None:
-    answers = nodes(silent("m1", AuthenticationFailed("wrong secret")))
-    assert told(judge_nodes(answers, "1.0", {"m1": "its log says: start with an empty data_dir"})) == [
+def test_wrong_secret_takes_precedence_over_a_logged_reason() -> None:
+    answers = nodes(unreachable("m1", AuthenticationFailed("wrong secret")))
+    assert problems(judge_nodes(answers, "1.0", {"m1": "its log says: start with an empty data_dir"})) == [
         "FAIL ports: wrong secret"
     ]
 
 
-def test_who_finds_a_silent_node_hears_what_starts_it() -> None:
-    refused = ConnectionFailed("nobody listens")
-    several = nodes(*(replace(silent(name, refused), role="master") for name in ("m1", "m2")))
+def test_unreachable_node_is_reported_with_its_start_command() -> None:
+    refused = ConnectionFailed("connection refused")
+    several = nodes(*(replace(unreachable(name, refused), role="master") for name in ("m1", "m2")))
     assert "`systemctl start dfs-master@m2`" in list(judge_nodes(several, "1.0"))[1].todo
     here = {name: NodeAnswer(f"127.0.0.1:{port}", error=refused) for name, port in (("m1", 7401), ("c1", 7421))}
     assert all("`dfs up`" in found.todo and "systemctl" not in found.todo for found in judge_nodes(here, "1.0"))
 
 
-def test_a_process_that_hangs_is_not_to_be_started_but_ended_first() -> None:
-    (found,) = judge_nodes(nodes(silent("m1", DeadlineExceeded("waited; allow more time with --timeout"))), "1.0")
+def test_advice_for_a_hung_process_is_to_kill_it_first() -> None:
+    (found,) = judge_nodes(nodes(unreachable("m1", DeadlineExceeded("waited; allow more time with --timeout"))), "1.0")
     assert "--timeout" not in found.what
-    assert found.todo.index("end it") < found.todo.index("`dfs up`")
+    assert found.todo.index("kill it") < found.todo.index("`dfs up`")
 
 
-def test_who_cannot_resolve_the_name_of_a_node_is_not_told_to_start_it() -> None:
+def test_unresolvable_host_does_not_suggest_starting_the_node() -> None:
     error = connect_error("m1:1", socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"))
-    (found,) = judge_nodes(nodes(silent("m1", error)), "1.0")
+    (found,) = judge_nodes(nodes(unreachable("m1", error)), "1.0")
     assert "/etc/hosts" in found.todo
     assert "start" not in found.todo
 
 
-def test_the_clock_of_this_machine_is_one_of_the_clocks() -> None:
+def test_local_clock_skew_is_reported() -> None:
     answers = nodes(answer("m1", offset_s=9.0), answer("m2", offset_s=9.0))
     (bad,) = [finding for finding in judge_nodes(answers, "1.0") if finding.level is not Level.OK]
     assert (bad.where, bad.what) == ("this machine", "9.0 s behind the others")
@@ -321,46 +331,46 @@ def master(name: str, role: str = "follower", *, applied: int = 500, checkpoint:
     return MasterStatus(name, role, 3, applied, applied, "m1", "1.0", 60.0, checkpoint)
 
 
-def test_a_whole_quorum_is_ok() -> None:
+def test_full_quorum_is_ok() -> None:
     masters = [master("m1", "leader"), master("m2"), master("m3")]
     findings = list(judge_masters(masters, {}, {"m1": None}))
-    assert told(findings) == []
-    assert findings[0].what == "3 of 3 masters take part, 2 are needed; m1 leads"
+    assert problems(findings) == []
+    assert findings[0].what == "3 of 3 masters are voting, 2 are needed; m1 is the leader"
 
 
-def test_what_is_wrong_with_masters_is_told() -> None:
-    down = ConnectionFailed("nobody listens")
+def test_master_findings() -> None:
+    down = ConnectionFailed("connection refused")
     two = [master("m1", "leader"), master("m2")]
     (lost,) = [finding for finding in judge_masters(two, {"m3": down}, {}) if finding.level is not Level.OK]
-    assert lost.why == "one more loss stops every change"
-    assert told(judge_masters([master("m2", "candidate")], {"m1": down, "m3": down}, {})) == [
-        "FAIL quorum: 1 of 3 masters takes part, 2 are needed; none leads"
+    assert lost.why == "one more failure stops all writes"
+    assert problems(judge_masters([master("m2", "candidate")], {"m1": down, "m3": down}, {})) == [
+        "FAIL quorum: 1 of 3 masters is voting, 2 are needed; no leader"
     ]
     old = [msgspec.structs.replace(master(name), leader="") for name in ("m1", "m2", "m3")]
-    assert told(judge_masters(old, {}, {}, {"m1": "its log says: this disk was replaced"})) == [
-        "FAIL quorum: 3 of 3 masters take part, 2 are needed; none leads",
+    assert problems(judge_masters(old, {}, {}, {"m1": "its log says: this disk was replaced"})) == [
+        "FAIL quorum: 3 of 3 masters are voting, 2 are needed; no leader",
         "FAIL quorum: its log says: this disk was replaced",
     ]
-    assert told(judge_masters([*two, master("m3", "joining")], {}, {})) == [
-        "WARN quorum: 2 of 3 masters take part, 2 are needed; m1 leads",
-        "WARN journal: it is joining",
+    assert problems(judge_masters([*two, master("m3", "joining")], {}, {})) == [
+        "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
+        "WARN journal: the master is joining",
     ]
     joining = [*two, master("m3", "joining")]
-    assert told(judge_masters(joining, {}, {}, {"m3": "its log says: this disk was replaced"}))[1:] == [
-        "WARN journal: it is joining; its log says: this disk was replaced"
+    assert problems(judge_masters(joining, {}, {}, {"m3": "its log says: this disk was replaced"}))[1:] == [
+        "WARN journal: the master is joining; its log says: this disk was replaced"
     ]
     lagging = [master("m1", "leader", applied=3_000_000, checkpoint=2_900_000), master("m2", applied=10), master("m3")]
-    assert told(judge_masters(lagging, {}, {})) == [
+    assert problems(judge_masters(lagging, {}, {})) == [
         "WARN journal: 2999990 log entries behind the leader",
         "WARN journal: 2999500 log entries behind the leader",
     ]
     stuck = [master("m1", "leader", applied=3_000_000), master("m2", applied=3_000_000, checkpoint=2_900_000)]
-    assert told(judge_masters(stuck, {}, {})) == ["WARN journal: 3000000 log entries since its last checkpoint"]
-    assert told(judge_masters(two, {}, {"m2": down})) == ["WARN ports: nobody listens"]
+    assert problems(judge_masters(stuck, {}, {})) == ["WARN journal: 3000000 log entries since its last checkpoint"]
+    assert problems(judge_masters(two, {}, {"m2": down})) == ["WARN ports: connection refused"]
     lost = msgspec.structs.replace(master("m3"), leader="")
-    assert told(judge_masters([*two, lost], {}, {})) == [
-        "WARN quorum: 2 of 3 masters take part, 2 are needed; m1 leads",
-        "FAIL quorum: it hears no leader, and m1 leads",
+    assert problems(judge_masters([*two, lost], {}, {})) == [
+        "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
+        "FAIL quorum: has no contact with the leader, m1",
     ]
 
 
@@ -382,26 +392,26 @@ def report(*loads: ServerLoad) -> GetReportReply:
     return GetReportReply(0, 60.0, RULES, loads)
 
 
-def test_what_the_leader_knows_is_judged() -> None:
+def test_server_and_chunk_findings() -> None:
     config = config_of("AB", "12", replication="2")
-    assert told(judge_cluster(status(chunk_server(1), chunk_server(2)), report(), config)) == []
+    assert problems(judge_cluster(status(chunk_server(1), chunk_server(2)), report(), config)) == []
     sick = status(chunk_server(1, "dead"), chunk_server(3, "late", "failed"), missing=2, under=3)
-    assert told(judge_cluster(sick, report(), config)) == [
-        "WARN servers: in cluster.ini, and never registered",
-        "FAIL servers: dead: silent for 31 s",
-        "WARN servers: late: silent for 31 s",
+    assert problems(judge_cluster(sick, report(), config)) == [
+        "WARN servers: listed in cluster.ini but never registered",
+        "FAIL servers: dead: no heartbeat for 31 s",
+        "WARN servers: late: no heartbeat for 31 s",
         "FAIL disk: failed: why",
         "FAIL chunks: 2 of 9 chunks have no live replica",
     ]
     full = status(chunk_server(1, disk="full"), under=3)
-    assert told(judge_cluster(full, report(), None)) == [
+    assert problems(judge_cluster(full, report(), None)) == [
         "WARN disk: full: why",
-        "FAIL space: full: 0 of 1 chunk server has room for another chunk, so that no file can be stored",
+        "FAIL space: full: 0 of 1 chunk server has space for another chunk, so no file can be stored",
         "WARN chunks: 3 of 9 chunks are under-replicated",
     ]
 
 
-def test_a_cluster_that_takes_no_file_is_called_full_before_its_disks_are() -> None:
+def test_cluster_is_full_when_too_few_servers_fit_a_chunk() -> None:
     nearly_full = [chunk_server(number, free=60 << 20) for number in range(1, 4)]
     assert full_text(status(chunk_server(8), chunk_server(9), *nearly_full), None) == ""
     assert full_text(status(chunk_server(9), chunk_server(8, "dead"), *nearly_full), None).startswith("full: 1 of 4")
@@ -409,38 +419,38 @@ def test_a_cluster_that_takes_no_file_is_called_full_before_its_disks_are() -> N
     single = config_of("ABC", "123", replicas_min="1")
     assert full_text(status(chunk_server(9), *nearly_full), single) == ""
     registered = msgspec.structs.replace(chunk_server(1), free=0, disks=())
-    assert full_text(status(registered, chunk_server(2, disk="full")), None) == "", "it has not told its space yet"
+    assert full_text(status(registered, chunk_server(2, disk="full")), None) == "", "c1 has not reported its space yet"
 
 
 def test_a_cluster_that_is_stopped_is_one_finding() -> None:
-    refused = ConnectionFailed("nobody listens")
+    refused = ConnectionFailed("connection refused")
     here = {name: NodeAnswer(f"127.0.0.1:{port}", error=refused) for name, port in (("m1", 7401), ("c1", 7421))}
     (found,) = judge_nodes(here, "1.0")
-    assert (found.where, found.what) == ("c1, m1", "none of them answers")
+    assert (found.where, found.what) == ("c1, m1", "no node responds")
 
 
-def test_a_server_that_runs_and_is_refused_is_told_with_its_reason() -> None:
+def test_rejected_server_is_reported_with_its_reason() -> None:
     words = {"c1": "its log says: no working data directory"}
     findings = judge_cluster(status(chunk_server(1, "dead"), chunk_server(2)), report(), None, words)
     (dead,) = [finding for finding in findings if finding.level is Level.FAIL]
-    assert dead.what == "dead: silent for 31 s; its log says: no working data directory"
-    assert dead.todo.startswith("do what the log says")
+    assert dead.what == "dead: no heartbeat for 31 s; its log says: no working data directory"
+    assert dead.todo.startswith("fix the logged cause")
 
 
-def test_chunks_that_one_death_would_lose_are_told() -> None:
+def test_chunks_with_one_replica_are_reported() -> None:
     known = status(chunk_server(1), chunk_server(2), under=3)
     single = msgspec.structs.replace(known, space=msgspec.structs.replace(known.space, single=2))
-    assert told(judge_cluster(single, report(), None)) == [
-        "WARN chunks: 2 of 9 chunks have a single copy, 3 are under-replicated"
+    assert problems(judge_cluster(single, report(), None)) == [
+        "WARN chunks: 2 of 9 chunks have only one replica, 3 are under-replicated"
     ]
 
 
-def test_replicas_min_of_one_is_told_as_what_it_is() -> None:
-    (found,) = told(judge_config(config_of("ABCD", "1122", replicas_min="1")))
+def test_replicas_min_of_one_is_a_warning() -> None:
+    (found,) = problems(judge_config(config_of("ABCD", "1122", replicas_min="1")))
     assert "files are stored on one machine alone" in found
 
 
-def test_numbers_agree_with_what_they_count() -> None:
+def test_findings_use_correct_singular_forms() -> None:
     config = config_of("A", "1", masters="M", replication="1")
     known = status(chunk_server(1), under=1)
     spaces = [
@@ -457,46 +467,48 @@ def test_numbers_agree_with_what_they_count() -> None:
     ]
     texts = [finding.what for finding in findings]
     assert "1 master, 1 chunk server, replication 1" in texts
-    assert "the only chunk has its replicas" in texts
+    assert "the only chunk is fully replicated" in texts
     assert [text for text in texts if re.search(r"\b1 (?:are|have|take|(?!is|has|takes)\w+s)\b", text)] == []
 
 
 # --- the state of the masters ---------------------------------------------------------------------------
 
 
-def judged(cluster: GetClusterStatusReply, masters: list[MasterStatus], config: ClusterConfig | None) -> list[Finding]:
+def state_findings(
+    cluster: GetClusterStatusReply, masters: list[MasterStatus], config: ClusterConfig | None
+) -> list[Finding]:
     found = list(judge_state(masters, (0, 0), cluster, config))
-    told(found)
+    problems(found)
     return found
 
 
-def test_a_state_that_is_not_that_of_the_chunks_is_a_failure_with_the_way_out() -> None:
+def test_missing_master_state_fails_with_recovery_steps() -> None:
     three = [master("m1", "leader"), master("m2"), master("m3")]
     known = status(chunk_server(1))  # 9 chunks
-    assert judged(known, three, None) == []
-    (missing,) = judged(msgspec.structs.replace(known, stray_count=10), three, config_of())
+    assert state_findings(known, three, None) == []
+    (missing,) = state_findings(msgspec.structs.replace(known, stray_count=10), three, config_of())
     assert (missing.level, missing.topic) == (Level.FAIL, "state")
     assert "m1 in /m1, m2 in /m2, m3 in /m3" in missing.todo
-    (some,) = judged(msgspec.structs.replace(known, stray_count=2), three, None)
+    (some,) = state_findings(msgspec.structs.replace(known, stray_count=2), three, None)
     assert some.level is Level.WARN
 
 
-def test_masters_that_found_nothing_beside_one_with_the_state_are_named_with_their_folders() -> None:
+def test_empty_masters_are_reported_with_their_directories() -> None:
     alone = [master("m1"), master("m2", "joining"), master("m3", "joining")]
     (found,) = judge_folders(alone, config_of())
-    assert found.what == "m2 (/m2), m3 (/m3) found no state of their own in data_dir"
+    assert found.what == "m2 (/m2), m3 (/m3) found no state in data_dir"
     assert "mount the disk" in found.todo
     assert list(judge_folders([master("m1", "leader"), *alone[1:]], None)) == [], "they fetch it from the leader"
     assert list(judge_folders(alone[1:], None)) == [], "a new cluster"
 
 
-def test_an_upgrade_is_followed_to_its_end() -> None:
+def test_upgrade_findings_at_each_stage() -> None:
     def at(level: int, *masters: int, server: int) -> list[str]:
         three = [msgspec.structs.replace(master(f"m{number}"), level=known) for number, known in enumerate(masters, 1)]
         one = msgspec.structs.replace(chunk_server(1), level=server)
         return [
             f"{finding.where}: {finding.todo.rpartition('`dfs ')[2]}"
-            for finding in judged(msgspec.structs.replace(status(one), level=level), three, None)
+            for finding in state_findings(msgspec.structs.replace(status(one), level=level), three, None)
         ]
 
     assert at(1, 1, 1, 1, server=1) == []
@@ -506,40 +518,42 @@ def test_an_upgrade_is_followed_to_its_end() -> None:
     assert at(2, 2, 2, 2, server=2) == []
 
 
-def test_clocks_are_told_by_the_masters_where_no_cluster_ini_names_the_nodes() -> None:
+def test_clock_skew_comes_from_heartbeats_without_cluster_ini() -> None:
     off = msgspec.structs.replace(chunk_server(1), clock_ahead_ms=90_000)
     one = [master("m1", "leader")]
-    assert [(found.level, found.where) for found in judged(status(off), one, None)] == [(Level.FAIL, "chunk server c1")]
-    assert judged(status(off), one, config_of()) == []
+    assert [(found.level, found.where) for found in state_findings(status(off), one, None)] == [
+        (Level.FAIL, "chunk server c1")
+    ]
+    assert state_findings(status(off), one, config_of()) == []
 
 
-def test_errors_that_a_node_did_not_expect_are_told() -> None:
+def test_unexpected_errors_are_reported() -> None:
     odd = msgspec.structs.replace(chunk_server(1), unexpected_count=3)
-    assert told(judge_cluster(status(odd), report(), None)) == [
-        "WARN errors: 3 errors since its start that its code did not expect"
+    assert problems(judge_cluster(status(odd), report(), None)) == [
+        "WARN errors: 3 unexpected errors since the daemon started"
     ]
     masters = [master("m1", "leader"), msgspec.structs.replace(master("m2"), unexpected_count=1), master("m3")]
     (found,) = [finding for finding in judge_masters(masters, {}, {}) if finding.level is not Level.OK]
     assert (found.where, found.topic) == ("m2", "errors")
 
 
-def test_servers_that_are_away_as_wanted_are_no_failure_and_blocked_repair_is_one() -> None:
+def test_maintenance_warns_and_blocked_repair_fails() -> None:
     away = msgspec.structs.replace(chunk_server(1, "dead"), mode="maintenance")
     slow = msgspec.structs.replace(chunk_server(2, "slow"), disk_wait_ms=700)
     blocked = msgspec.structs.replace(
-        status(away, slow), healing=HealingStatus(blocked_count=4, blocked_reason="nobody has room")
+        status(away, slow), healing=HealingStatus(blocked_count=4, blocked_reason="no server has space")
     )
-    assert told(judge_cluster(blocked, report(), None)) == [
-        "WARN servers: dead, as is wanted: maintenance",
-        "WARN servers: slow: a small synced write takes 700 ms there",
-        "FAIL repair: 4 chunks cannot be copied: nobody has room",
+    assert problems(judge_cluster(blocked, report(), None)) == [
+        "WARN servers: dead, as expected in mode maintenance",
+        "WARN servers: slow: a small write with fsync takes 700 ms",
+        "FAIL repair: 4 chunks cannot be re-replicated: no server has space",
     ]
 
 
-def test_slow_disks_and_found_damage_are_told() -> None:
+def test_slow_disks_and_corruption_are_reported() -> None:
     one = chunk_server(1)
     load = ServerLoad(one.info.server_id, 0, 900, 0, 0, ScrubStatus(corrupt_count=3))
-    assert told(judge_cluster(status(one), report(load), None)) == [
-        "WARN disk: a small synced write takes 900 ms on its slowest disk",
-        "WARN disk: 3 replicas were found damaged since it started",
+    assert problems(judge_cluster(status(one), report(load), None)) == [
+        "WARN disk: a small write with fsync takes 900 ms on its slowest disk",
+        "WARN disk: 3 replicas were found corrupt since the server started",
     ]
