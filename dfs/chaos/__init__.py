@@ -1,1 +1,1 @@
-"""Break a cluster on purpose, within bounds, write down what its clients saw, and let a machine judge."""
+"""Chaos testing: inject faults into a cluster within safety limits, record client operations, and check the history."""

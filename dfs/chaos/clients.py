@@ -1,11 +1,14 @@
-"""The clients of a run: threads that work on few paths in the run's own directory while the cluster is broken.
+"""The workload of a chaos run: client threads that contend for a few paths in the run's working directory.
 
-Two kinds of objects. A *yard* is a directory with three names, in which files are made, moved over each other, deleted
-and listed; its state is what stands under each name. A *book* is one file that is written anew as a whole; its state is
-which edition it holds, and an edition tells by every byte which one it is. Beside them appenders share one log.
+There are three kinds of objects:
 
-The judge's search grows with the calls on one object. So the objects are changed by *stages*: in each the clients meet
-on a few paths of their own, and every stage is looked at once more at the end.
+- Directories with three entry names. Clients create, rename, delete, stat and list the entries. The state of a
+  directory is the mtime under each name, which is unique to the operation that set it.
+- Files that are replaced as a whole. The state of a file is its generation number, from which every byte is derived.
+- One log file that all appenders share.
+
+The cost of the linearizability check grows with the number of operations per object. The run is therefore divided into
+stages, each with its own directories and files. Every stage is read once more at the end.
 """
 
 from __future__ import annotations
@@ -30,27 +33,27 @@ from dfs.client import DfsClient
 from dfs.client.appender import Appender
 from dfs.errors import Conflict, DeadlineExceeded, DfsError
 
-YARD_CLIENTS, YARD_READERS, BOOK_CLIENTS, APPENDERS = 3, 2, 3, 2
-YARDS, BOOKS = 2, 2  # few: clients that never meet prove nothing
-NAMES = ("a", "b", "c")  # in a yard
-EDITION_SIZES = (0, 100, 70_000, 300_000)  # bytes: empty, one block, two blocks, several chunks of a small chunk size
-STILL_BOOK = "stillbook"  # written once: damage has time to show
-READS_MAX = 20  # of a book that is written anew again and again
+DIRECTORY_CLIENTS, DIRECTORY_READERS, FILE_CLIENTS, APPENDERS = 3, 2, 3, 2
+DIRECTORIES, FILES = 2, 2  # few objects, so that clients contend for them
+NAMES = ("a", "b", "c")  # the entries of a directory
+FILE_SIZES = (0, 100, 70_000, 300_000)  # bytes: empty, one block, two blocks, several small chunks
+STATIC_FILE = "staticfile"  # written only once, so that corruption has time to show
+READS_MAX = 20  # retries of a read whose file keeps being replaced
 STAGE_S = 20.0
-CALLS_MAX = 400_000  # of a run; longer runs think longer between two calls
-APPEND_WAIT_S = 600.0  # beyond any deadline of a client: an appender that never answers hangs, and that is told
-COPY_SIZE_MAX = 8 << 20  # bytes of a log that is still copied: reading copies must not become the load
-IDENTITIES = 1_000_000  # appenders of one thread: after an error it goes on as another one
+CALLS_MAX = 400_000  # per run; longer runs increase the think time to stay below this
+APPEND_WAIT_S = 600.0  # longer than any client timeout, so reaching it means that the appender is hung
+COPY_SIZE_MAX = 8 << 20  # bytes; a larger log is no longer copied, so that copies do not dominate the load
+IDENTITIES = 1_000_000  # appender IDs per thread; a thread switches to a new ID after an error
 _HEAD = struct.Struct(">QI")
 
 Step = Callable[[DfsClient], None]
 
 
-# --- yards: names
+# --- directories: namespace operations
 
 
-def _yard_step(state: Any, name: str, argument: Any) -> tuple[Any, Hashable]:
-    """`state`: the value under each of `NAMES`, None where there is nothing."""
+def _directory_step(state: Any, name: str, argument: Any) -> tuple[Any, Hashable]:
+    """Apply an operation to the directory model. `state` holds the value under each of `NAMES`, or None if absent."""
     held = dict(zip(NAMES, state, strict=True))
     if name == "list":
         return tuple(key for key in NAMES if held[key] is not None), state
@@ -73,17 +76,21 @@ def _yard_step(state: Any, name: str, argument: Any) -> tuple[Any, Hashable]:
     return "ok", tuple(held.values())
 
 
-YARD = Model((None,) * len(NAMES), _yard_step)
+DIRECTORY_MODEL = Model((None,) * len(NAMES), _directory_step)
 
 
-def _yard_client(history: History, root: str, seed: int, number: int) -> Step:
-    """Return what a client of the yards does again and again. A reader only looks: nothing tells it of a new leader."""
+def _directory_client(history: History, root: str, seed: int, number: int) -> Step:
+    """Return a function that performs one random directory operation.
+
+    Clients from `DIRECTORY_CLIENTS` up only read. No write redirects them to a new leader, so they expose stale
+    reads from a deposed one.
+    """
     rng = random.Random(f"yard {seed} {number}")  # noqa: S311 - a seed must replay
-    weights = (5, 4, 2, 4, 2) if number < YARD_CLIENTS else (0, 0, 0, 2, 1)
+    weights = (5, 4, 2, 4, 2) if number < DIRECTORY_CLIENTS else (0, 0, 0, 2, 1)
     values = itertools.count(number * 1_000_000_000 + 1)
 
     def step(client: DfsClient) -> None:
-        yard = f"{root}/yard{rng.randrange(YARDS)}"
+        directory = f"{root}/dir{rng.randrange(DIRECTORIES)}"
         name = rng.choices(("touch", "move", "delete", "look", "list"), weights)[0]
         argument: Any = rng.choice(NAMES)
         if name == "touch":
@@ -92,16 +99,16 @@ def _yard_client(history: History, root: str, seed: int, number: int) -> Step:
             argument = (*rng.sample(NAMES, 2), rng.random() < 0.6)
         elif name == "list":
             argument = None
-        _call(history, client, yard, name, argument)
+        _call(history, client, directory, name, argument)
 
     return step
 
 
-# --- books: contents
+# --- files: whole-file reads and writes
 
 
-def _book_step(state: Any, name: str, argument: Any) -> tuple[Any, Hashable]:
-    """`state`: the edition, None when there is no file."""
+def _file_step(state: Any, name: str, argument: Any) -> tuple[Any, Hashable]:
+    """Apply an operation to the file model. `state` is the generation, or None if the file does not exist."""
     if name == "read":
         return state if state is not None else "missing", state
     if name == "put":
@@ -109,40 +116,40 @@ def _book_step(state: Any, name: str, argument: Any) -> tuple[Any, Hashable]:
     return ("missing", None) if state is None else ("ok", None)  # delete
 
 
-BOOK = Model(None, _book_step)
+FILE_MODEL = Model(None, _file_step)
 
 
-def edition_bytes(edition: int, size: int) -> bytes:
-    """Return a file that tells by each of its bytes which edition it is."""
-    return (_HEAD.pack(edition, size) + hashlib.shake_128(str(edition).encode()).digest(size)) if size else b""
+def generation_bytes(generation: int, size: int) -> bytes:
+    """Return file content in which every byte depends on the generation number."""
+    return (_HEAD.pack(generation, size) + hashlib.shake_128(str(generation).encode()).digest(size)) if size else b""
 
 
-def edition_of(content: bytes) -> int:
-    """Return the edition that `content` is a whole copy of; -1 when it is none (a mixture, a half, wrong bytes)."""
+def generation_of(content: bytes) -> int:
+    """Return the generation that `content` matches exactly, or -1 if it is truncated, mixed or corrupt."""
     if not content:
         return 0
     if len(content) < _HEAD.size:
         return -1
-    edition, size = _HEAD.unpack_from(content)
-    is_whole = len(content) == _HEAD.size + size and content == edition_bytes(edition, size)
-    return edition if is_whole else -1
+    generation, size = _HEAD.unpack_from(content)
+    is_intact = len(content) == _HEAD.size + size and content == generation_bytes(generation, size)
+    return generation if is_intact else -1
 
 
-def _book_client(history: History, root: str, seed: int, number: int) -> Step:
-    """Return what a client of the books does again and again; a still book is only read."""
+def _file_client(history: History, root: str, seed: int, number: int) -> Step:
+    """Return a function that performs one random file operation. Static files are only read."""
     rng = random.Random(f"book {seed} {number}")  # noqa: S311 - a seed must replay
-    editions = itertools.count((number + 1) * 1_000_000 + 1)
+    generations = itertools.count((number + 1) * 1_000_000 + 1)
 
     def step(client: DfsClient) -> None:
-        book = f"{root}/book{rng.randrange(BOOKS)}"
+        file = f"{root}/file{rng.randrange(FILES)}"
         name = rng.choices(("put", "read", "read still", "delete"), (4, 4, 3, 1))[0]
         argument, size = None, 0
         if name == "read still":
-            book, name = f"{root}/{STILL_BOOK}{rng.randrange(BOOKS)}", "read"
+            file, name = f"{root}/{STATIC_FILE}{rng.randrange(FILES)}", "read"
         elif name == "put":
-            size, edition = rng.choice(EDITION_SIZES), next(editions)
-            argument = edition if size else 0
-        _call(history, client, book, name, argument, size)
+            size, generation = rng.choice(FILE_SIZES), next(generations)
+            argument = generation if size else 0
+        _call(history, client, file, name, argument, size)
 
     return step
 
@@ -151,17 +158,17 @@ def _book_client(history: History, root: str, seed: int, number: int) -> Step:
 
 
 def _call(history: History, client: DfsClient, key: str, name: str, argument: Any = None, size: int = 0) -> Any:
-    """Do one operation on a yard or a book, and write it down. `size`: of the edition that is put."""
+    """Perform and record one operation on a directory or file. `size` is the content size for a put."""
 
-    def ask() -> Any:
+    def perform_call() -> Any:
         if name == "list":
             return tuple(entry.path for entry in client.list(key))
         if name == "look":
             return client.stat(f"{key}/{argument}").mtime_ms
         if name == "read":
-            return edition_of(_read_book(client, key))
+            return generation_of(_read_with_retries(client, key))
         if name == "put":
-            client.put(io.BytesIO(edition_bytes(argument, size)), key, overwrite=True)
+            client.put(io.BytesIO(generation_bytes(argument, size)), key, overwrite=True)
         elif name == "touch":
             client.touch(f"{key}/{argument[0]}", mtime_ms=argument[1])
         elif name == "move":
@@ -171,16 +178,16 @@ def _call(history: History, client: DfsClient, key: str, name: str, argument: An
             client.delete(key if argument is None else f"{key}/{argument}", skip_trash=True)
         return "ok"
 
-    return history.run(key, name, argument, ask, is_read=name in ("list", "look", "read"))
+    return history.run(key, name, argument, perform_call, is_read=name in ("list", "look", "read"))
 
 
-def _must(result: Any, what: str) -> None:
+def _require_result(result: Any, what: str) -> None:
     if result is None:
-        raise DfsError(f"{what} cannot be used although the cluster is whole")
+        raise DfsError(f"{what} is inaccessible although the cluster is healthy")
 
 
-def _read_book(client: DfsClient, path: str) -> bytes:
-    """Read a file; again when it was written anew meanwhile, which `read` says, since it has given bytes away."""
+def _read_with_retries(client: DfsClient, path: str) -> bytes:
+    """Read a file, retrying on the `Conflict` that `read` raises if the file is replaced partway through."""
     for _ in range(READS_MAX):
         with contextlib.suppress(Conflict):
             return _read(client, path)
@@ -196,15 +203,15 @@ def _read(client: DfsClient, path: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """How much the clients do. The run of a user shares the cluster with others: it is small."""
+    """The intensity of the workload. The defaults are light, because a user's cluster has other clients."""
 
-    think_s: float = 0.02  # between two calls of one client
-    copy_s: float = 1.0  # between two copies of the log, each of which seals its tail under the hands of the appenders
+    think_s: float = 0.02  # pause between two operations of one client
+    copy_s: float = 1.0  # interval between copies of the log; each copy seals the tail that is being appended to
     record_size: int = 200  # bytes
 
 
 class Clients:
-    """A context manager: prepares the directory, works until its end. `root` is the run's own directory."""
+    """A context manager that creates the working directory `root` and runs the client threads until exit."""
 
     def __init__(
         self, make_client: Callable[[], DfsClient], root: str, seed: int, duration_s: float, load: Load
@@ -215,13 +222,16 @@ class Clients:
         self.crash: Exception | None = None
         self.log_path = f"{root}/log"  # the file that all appenders share
         self._make_client, self._root, self._load = make_client, root, load
-        clients = YARD_CLIENTS + YARD_READERS + BOOK_CLIENTS + APPENDERS
+        clients = DIRECTORY_CLIENTS + DIRECTORY_READERS + FILE_CLIENTS + APPENDERS
         self._think_s = max(load.think_s, duration_s * clients / CALLS_MAX)
         self._stages = [f"{root}/{number}" for number in range(1 + int(duration_s / STAGE_S))]
         self._stage = 0
         self._steps = [
-            [_yard_client(self.history, stage, seed, number) for number in range(YARD_CLIENTS + YARD_READERS)]
-            + [_book_client(self.history, stage, seed, number) for number in range(BOOK_CLIENTS)]
+            [
+                _directory_client(self.history, stage, seed, number)
+                for number in range(DIRECTORY_CLIENTS + DIRECTORY_READERS)
+            ]
+            + [_file_client(self.history, stage, seed, number) for number in range(FILE_CLIENTS)]
             for stage in self._stages
         ]
         self._stop = threading.Event()
@@ -230,11 +240,11 @@ class Clients:
     def __enter__(self) -> Clients:
         with self._make_client() as client:
             for stage in self._stages:
-                for number in range(YARDS):
-                    client.make_directory(f"{stage}/yard{number}", parents=True)
-                for number in range(BOOKS):
-                    book = f"{stage}/{STILL_BOOK}{number}"
-                    _must(_call(self.history, client, book, "put", number + 1, EDITION_SIZES[-1]), book)
+                for number in range(DIRECTORIES):
+                    client.make_directory(f"{stage}/dir{number}", parents=True)
+                for number in range(FILES):
+                    file = f"{stage}/{STATIC_FILE}{number}"
+                    _require_result(_call(self.history, client, file, "put", number + 1, FILE_SIZES[-1]), file)
         for number in range(len(self._steps[0])):
             self._begin(self._work, number)
         for number in range(APPENDERS):
@@ -245,26 +255,26 @@ class Clients:
     def __exit__(self, *_: object) -> None:
         self.end()
 
-    def turn_to(self, elapsed_s: float) -> None:
-        """Let the clients go on with the objects of the stage of this moment."""
+    def select_stage(self, elapsed_s: float) -> None:
+        """Switch the clients to the stage for this point in the run."""
         self._stage = min(len(self._stages) - 1, int(elapsed_s / STAGE_S))
 
     def end(self) -> None:
-        """Let every client finish its call. Again is harmless."""
+        """Stop the clients and wait for their current operations. Idempotent."""
         self._stop.set()
         for thread in self._threads:
             thread.join()
 
-    def last_look(self) -> tuple[bytes, list[str]]:
-        """Read everything once more when all is healed. Return the log, and what could not be read or used, in words.
+    def final_read(self) -> tuple[bytes, list[str]]:
+        """Read every object once more after recovery; return the log's content and a message for each failed read.
 
-        The log is b"" when no record was ever acknowledged and there is none.
+        The content is empty if no record was acknowledged and the log does not exist.
         """
         log, failures = b"", []
         with self._make_client() as client:
             for stage in self._stages[: self._stage + 1]:
                 try:
-                    self._look_at(client, stage)
+                    self._read_stage(client, stage)
                 except DfsError as error:
                     failures.append(f"{stage}: {error}")
             try:
@@ -274,20 +284,22 @@ class Clients:
                 failures.append(f"{self.log_path}: {error}")
         return log, failures
 
-    def _look_at(self, client: DfsClient, stage: str) -> None:
-        for yard in range(YARDS):
+    def _read_stage(self, client: DfsClient, stage: str) -> None:
+        for directory in range(DIRECTORIES):
             for name in NAMES:
-                _must(_call(self.history, client, f"{stage}/yard{yard}", "look", name), f"yard{yard}/{name}")
-        for number in range(BOOKS):
-            for book in (f"book{number}", f"{STILL_BOOK}{number}"):
-                _must(_call(self.history, client, f"{stage}/{book}", "read"), book)
+                _require_result(
+                    _call(self.history, client, f"{stage}/dir{directory}", "look", name), f"dir{directory}/{name}"
+                )
+        for number in range(FILES):
+            for file in (f"file{number}", f"{STATIC_FILE}{number}"):
+                _require_result(_call(self.history, client, f"{stage}/{file}", "read"), file)
 
     def _begin(self, work: Callable[[DfsClient, int], None], number: int) -> None:
         def run() -> None:
             try:
                 with self._make_client() as client:
                     work(client, number)
-            except Exception as error:  # noqa: BLE001 - a thread root; the run raises it
+            except Exception as error:  # noqa: BLE001 - re-raised in the main thread
                 self.crash = error
 
         thread = threading.Thread(target=run, name=f"chaos-client-{number}", daemon=True)
@@ -299,7 +311,7 @@ class Clients:
             self._steps[self._stage][number](client)
 
     def _append(self, client: DfsClient, number: int) -> None:
-        """Append record after record. An appender that failed is never used again: its last record is in doubt."""
+        """Append records until stopped. A failed appender is replaced, because its last outcome is unknown."""
         identity, sequence = number * IDENTITIES, 0
         appender: Appender | None = None
         while not self._stop.wait(self._think_s):
@@ -307,20 +319,20 @@ class Clients:
                 appender, identity, sequence = client.appender(self.log_path), identity + 1, 0
             sequence += 1
             record = make_record(identity, sequence, self._load.record_size)
-            ask = partial(_append_one, appender, record)
-            offset = self.history.count("append", ask, key=self.log_path, argument=f"{identity}:{sequence}")
+            perform_call = partial(_append_one, appender, record)
+            offset = self.history.count("append", perform_call, key=self.log_path, argument=f"{identity}:{sequence}")
             if offset is not None:
                 self.acknowledged.append(Acknowledged(identity, sequence, offset))
             else:
                 appender.abandon()
                 appender = None
         if appender is not None:
-            appender.abandon()  # nothing waits: every record was awaited
+            appender.abandon()  # every record has been acknowledged, so nothing is discarded
 
     def _copy(self, client: DfsClient, _number: int) -> None:
-        """Copy the log again and again, and read in turns the copy and the log itself, while others append to it.
+        """Alternate between reading the log and reading a fresh copy of it, concurrently with the appenders.
 
-        Nobody may see less of it than was acknowledged or seen before.
+        Each read must include everything that was acknowledged or read before it began.
         """
         source, target = self.log_path, f"{self._root}/copy"
         record_size = len(make_record(0, 1, self._load.record_size))
@@ -330,12 +342,12 @@ class Clients:
             if not 0 < least <= COPY_SIZE_MAX:
                 continue
 
-            def ask() -> bool:
+            def perform_call() -> bool:
                 client.copy(source, target, overwrite=True)
                 return True
 
             is_copy = not is_copy
-            if is_copy and not self.history.count("copy", ask, key=source):
+            if is_copy and not self.history.count("copy", perform_call, key=source):
                 continue
             name, path = ("read copy", target) if is_copy else ("read log", source)
             content = self.history.count(name, partial(_read, client, path), is_read=True, key=path)
@@ -348,4 +360,4 @@ def _append_one(appender: Appender, record: bytes) -> int:
     try:
         return appender.append(record).result(timeout=APPEND_WAIT_S)
     except FutureTimeout:
-        raise DeadlineExceeded("an append did not end by its deadline", may_have_happened="yes") from None
+        raise DeadlineExceeded("append did not return by its deadline", may_have_happened="yes") from None

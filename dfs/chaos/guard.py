@@ -1,8 +1,8 @@
-"""The blast radius: which faults a cluster may be given now, and when a run must stop at once.
+"""The safety limits of a chaos run: when a fault may be injected, and when the run must abort.
 
-The invariant: at any moment the masters that were not broken on purpose are a quorum, no more than `servers_max` chunk
-servers are away, and every chunk has a live replica on a server that was not touched. So whatever the run does, every
-name and every byte stays available; and whatever else happens to the cluster meanwhile ends the run.
+Invariant: the masters without an injected fault form a quorum, at most `servers_max` chunk servers are down, and every
+chunk has a live replica on a server without a fault. All metadata and data therefore stay available. Any failure that
+the run did not cause aborts it.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from dataclasses import dataclass
 from dfs.chaos.scenario import Fault, FaultKind
 from dfs.formatting import count_text
 
-SILENT_S_MAX = 10.0  # a master that nobody broke may be slow to answer for so long
-SINGLE_S_MAX = 15.0  # a last replica is copied at once; a write that met the fault may leave one for a moment
-BLIND_S_MAX = 30.0  # no leader has told anything for so long: far beyond any election
+UNRESPONSIVE_S_MAX = 10.0  # how long a master without an injected fault may be unresponsive
+SINGLE_S_MAX = 15.0  # how long a chunk may have one replica; a write during a fault can briefly leave only one
+STATUS_AGE_S_MAX = 30.0  # how long the run may go without a status from a leader; far longer than any election
 
 
 @dataclass(frozen=True, slots=True)
 class MasterView:
-    """`role` "" and `silent_s` > 0: it does not answer, since when."""
+    """The observed state of a master. If it is unresponsive, `role` is empty and `unresponsive_s` says for how long."""
 
     name: str
     role: str
-    silent_s: float = 0.0
+    unresponsive_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class ServerView:
-    """`state`: alive, slow, late, dead. `mode`: "", draining, drained, maintenance."""
+    """The observed state (alive, slow, late, dead) and mode (empty, draining, drained, maintenance) of a server."""
 
     name: str
     state: str
@@ -39,21 +39,21 @@ class ServerView:
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The cluster as seen in the round that began at `at_s`. `blind_s`: how old what the leader told is."""
+    """The result of the poll that began at `at_s`. `status_age_s` is the age of the leader's status, or 0."""
 
     at_s: float
     masters: tuple[MasterView, ...]
     servers: tuple[ServerView, ...] = ()
     replication: int = 0
     under_replicated: int = 0  # chunks with fewer live replicas than their goal
-    missing: int = 0  # chunks without any
-    single: int = 0  # chunks that wait for repair and have one
-    single_s: float = 0.0  # for how long there has been such a chunk
-    blind_s: float = 0.0
+    missing: int = 0  # chunks with no live replica
+    single: int = 0  # chunks awaiting repair with one live replica
+    single_s: float = 0.0  # how long `single` has been nonzero
+    status_age_s: float = 0.0
 
     @property
     def leader(self) -> str:
-        """The one that says that it leads; "" for none or two."""
+        """The master that claims to be the leader; empty unless there is exactly one."""
         found = [master.name for master in self.masters if master.role == "leader"]
         return found[0] if len(found) == 1 else ""
 
@@ -63,32 +63,34 @@ class ClusterView:
 
 
 @dataclass(frozen=True, slots=True)
-class Weakest:
-    """The chunk of the users' files with the fewest live replicas; `path` "" when there is no chunk at all."""
+class LeastReplicated:
+    """The existing file whose chunk has the fewest live replicas. `path` is empty if the cluster has no chunks."""
 
     path: str = ""
     replicas: int = 0
 
 
-def troubles(view: ClusterView, away: Collection[str] = ()) -> list[str]:
-    """Return why the cluster is not whole, in words; nothing when it is. Nodes that are `away` on purpose are excused,
-    and so are the chunks that only have fewer replicas because a chunk server is away."""
-    masters = [master for master in view.masters if master.name not in away]
-    servers = [server for server in view.servers if server.name not in away]
+def health_problems(view: ClusterView, faulted: Collection[str] = ()) -> list[str]:
+    """Return the reasons why the cluster is not healthy.
+
+    Nodes in `faulted` have an injected fault and are ignored, as is the under-replication that they cause.
+    """
+    masters = [master for master in view.masters if master.name not in faulted]
+    servers = [server for server in view.servers if server.name not in faulted]
     found = [
-        f"master {master.name} {f'is {master.role}' if master.role else 'does not answer'}"
+        f"master {master.name} {f'is {master.role}' if master.role else 'does not respond'}"
         for master in masters
         if master.role not in ("leader", "follower")
     ]
     if not view.leader:
-        return [*found, "no master leads"]
-    if view.blind_s > 0:
-        return [*found, "the leader does not answer"]
+        return [*found, "there is no leader"]
+    if view.status_age_s > 0:
+        return [*found, "the leader does not respond"]
     found += [
         f"chunk server {server.name} is {server.state}" for server in servers if server.state not in ("alive", "slow")
     ]
     found += [f"chunk server {server.name} is in mode {server.mode}" for server in servers if server.mode]
-    found += [f"chunk server {server.name} has a disk that is not ok" for server in servers if server.has_bad_disk]
+    found += [f"chunk server {server.name} has a failed disk" for server in servers if server.has_bad_disk]
     if not view.servers:
         found.append("no chunk server has registered")
     if view.missing:
@@ -98,69 +100,78 @@ def troubles(view: ClusterView, away: Collection[str] = ()) -> list[str]:
     return found
 
 
-def refusals(view: ClusterView, kinds: Collection[FaultKind], servers_max: int, weakest: Weakest) -> list[str]:
-    """Return why a run with such faults must not begin, in words; nothing when it may."""
-    found = troubles(view)
-    if any(kind.victim.is_master for kind in kinds) and len(view.masters) - 1 < view.quorum:
+def refusals(
+    view: ClusterView, kinds: Collection[FaultKind], servers_max: int, least_replicated: LeastReplicated
+) -> list[str]:
+    """Return the reasons why a run with these kinds of faults must not start."""
+    found = health_problems(view)
+    if any(kind.target.is_master for kind in kinds) and len(view.masters) - 1 < view.quorum:
         found.append(
-            f"{count_text(len(view.masters), 'master')} cannot lose one and keep a quorum; break chunk servers only"
+            f"a cluster with {count_text(len(view.masters), 'master')} loses its quorum if one fails; use --fault to"
+            " select chunk server faults only"
         )
-    if any(not kind.victim.is_master for kind in kinds):
+    if any(not kind.target.is_master for kind in kinds):
         if servers_max > view.replication - 1:
             found.append(
                 f"with replication {view.replication} at most"
-                f" {count_text(max(0, view.replication - 1), 'chunk server')} may be away, not {servers_max}"
+                f" {count_text(max(0, view.replication - 1), 'chunk server')} may be down, not {servers_max}"
             )
         if len(view.servers) - servers_max < 1:
             found.append(
-                f"with {servers_max} of {count_text(len(view.servers), 'chunk server')} away nothing could be written"
+                f"with {servers_max} of {count_text(len(view.servers), 'chunk server')} down, all writes would fail"
             )
-        if weakest.path and weakest.replicas <= servers_max:
+        if least_replicated.path and least_replicated.replicas <= servers_max:
             found.append(
-                f"{weakest.path} has a chunk with {count_text(weakest.replicas, 'live replica')}: losing"
-                f" {count_text(servers_max, 'server')} could take it away; raise it with `dfs setrep`, or break"
-                " masters only"
+                f"{least_replicated.path} has a chunk with"
+                f" {count_text(least_replicated.replicas, 'live replica')}: losing"
+                f" {count_text(servers_max, 'server')} could make it unavailable; raise its replication with"
+                " `dfs setrep`, or use --fault to select master faults only"
             )
     return found
 
 
-def objection(view: ClusterView, fault: Fault, targets: Sequence[str], away: Collection[str], servers_max: int) -> str:
-    """Return why a fault must not strike now; "" when it may. `away`: what is broken on purpose already."""
-    if found := troubles(view, away):
+def reason_to_delay(
+    view: ClusterView, fault: Fault, targets: Sequence[str], faulted: Collection[str], servers_max: int
+) -> str:
+    """Return why a fault must not be injected now, or an empty string. `faulted` holds the nodes with faults."""
+    if found := health_problems(view, faulted):
         return found[0]
     masters = {master.name for master in view.masters}
-    if fault.kind.victim.is_master:
-        if len(masters - {*away, *targets}) < view.quorum or masters & set(away):
-            return "more than one master would be away, or the quorum lost"
+    if fault.kind.target.is_master:
+        if len(masters - {*faulted, *targets}) < view.quorum or masters & set(faulted):
+            return "more than one master would be down, or the quorum would be lost"
         return ""
-    servers_away = set(away) - masters
-    if len(servers_away | set(targets)) > servers_max:
-        return f"more than {count_text(servers_max, 'chunk server')} would be away"
+    servers_down = set(faulted) - masters
+    if len(servers_down | set(targets)) > servers_max:
+        return f"more than {count_text(servers_max, 'chunk server')} would be down"
     if view.single or view.under_replicated:
-        return "a chunk has fewer live replicas than it should have"
+        return "a chunk is under-replicated"
     return ""
 
 
-def alarm(view: ClusterView, away: Collection[str], servers_max: int) -> str:
-    """Return why the run must stop and undo at once; "" when it may go on. `away`: broken, or not whole again yet."""
+def reason_to_abort(view: ClusterView, faulted: Collection[str], servers_max: int) -> str:
+    """Return why the run must abort, or an empty string. `faulted` holds the nodes that are faulted or recovering."""
     masters = {master.name for master in view.masters}
-    silent = [m for m in view.masters if not m.role and m.silent_s > SILENT_S_MAX and m.name not in away]
-    if silent:
-        return f"master {silent[0].name}, which was not touched, has not answered for {silent[0].silent_s:.0f} s"
-    if view.blind_s > BLIND_S_MAX:
-        return f"no leader has answered for {view.blind_s:.0f} s"
+    unresponsive = [
+        m for m in view.masters if not m.role and m.unresponsive_s > UNRESPONSIVE_S_MAX and m.name not in faulted
+    ]
+    if unresponsive:
+        first = unresponsive[0]
+        return f"master {first.name} has no injected fault but has not responded for {first.unresponsive_s:.0f} s"
+    if view.status_age_s > STATUS_AGE_S_MAX:
+        return f"no leader has responded for {view.status_age_s:.0f} s"
     if view.missing:
         return f"{count_text(view.missing, 'chunk has', 'chunks have')} no live replica"
-    gone = [s.name for s in view.servers if s.state == "dead" and s.name not in away]
+    gone = [s.name for s in view.servers if s.state == "dead" and s.name not in faulted]
     if gone:
-        return f"chunk server {gone[0]}, which was not touched, is dead"
-    moved = [s for s in view.servers if s.mode and s.name not in away]
+        return f"chunk server {gone[0]} has no injected fault but is dead"
+    moved = [s for s in view.servers if s.mode and s.name not in faulted]
     if moved:
-        return f"chunk server {moved[0].name} is in mode {moved[0].mode} now: somebody works on the cluster"
-    left = view.replication - len(set(away) - masters)
+        return f"an administrator put chunk server {moved[0].name} in mode {moved[0].mode}"
+    left = view.replication - len(set(faulted) - masters)
     if view.single_s > SINGLE_S_MAX and left > 1:
         chunks = count_text(view.single, "chunk has", "chunks have")
-        return f"{chunks} had one live replica for {view.single_s:.0f} s, though {left} should be"
-    if len(set(away) - masters) > servers_max:
-        return f"more than {count_text(servers_max, 'chunk server is', 'chunk servers are')} away"
+        return f"{chunks} had one live replica for {view.single_s:.0f} s, expected {left}"
+    if len(set(faulted) - masters) > servers_max:
+        return f"more than {count_text(servers_max, 'chunk server is', 'chunk servers are')} down"
     return ""

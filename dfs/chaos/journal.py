@@ -1,8 +1,8 @@
-"""What a run has to undo, on disk before it is done, and how: so that nothing stays broken, whoever kills the run.
+"""The undo journal: a write-ahead log of how to revert each fault, so that a killed run can be cleaned up.
 
-One file per run, JSON lines: a head, then `step` before each fault and `done` after its undoing. A step is synced
-before its fault strikes; a torn last line therefore belongs to a fault that never struck. The run holds a lock on its
-file, which the kernel takes from it when it dies. Every undoing may be done again.
+Each run has one file of JSON lines: a header, then a `step` line before each fault and a `done` line after it is
+reverted. A step is fsynced before its fault is injected, so a torn last line belongs to a fault that never happened.
+The run holds a lock on the file, which the kernel releases if the run dies. Every step is idempotent.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ from dfs.local.process import ProcessMark
 
 SUFFIX = ".undo"
 FILE_SIZE_MAX = 16 << 20  # bytes; a run writes a few hundred per fault
-COMMAND_TIMEOUT_S = 120.0  # of a stop or start command of the user
-LOCK_WAIT_S = 20.0  # somebody else's `dfs up` or `dfs down` may be at work
-TREE_TIMEOUT_S = 60.0  # the cluster may just have come back
+COMMAND_TIMEOUT_S = 120.0  # for a user-supplied command
+LOCK_WAIT_S = 20.0  # a concurrent `dfs up` or `dfs down` may hold the lock
+TREE_TIMEOUT_S = 60.0  # the cluster may still be recovering
 
 
-# --- the steps: `undo` raises `DfsError` or `OSError` when it is not possible now; `str` says what it does
+# --- undo steps: `undo` raises `DfsError` or `OSError` on failure; `str` describes the step
 
 
 class ResumeProcess(msgspec.Struct, frozen=True, tag="resume_process"):
-    """SIGCONT to exactly this process (dfs.local.process)."""
+    """Send SIGCONT to a paused process, identified as in dfs.local.process."""
 
     name: str
     pid: int
@@ -53,11 +53,11 @@ class ResumeProcess(msgspec.Struct, frozen=True, tag="resume_process"):
         return f"SIGCONT to {self.name}, process {self.pid}"
 
     def undo(self) -> None:
-        ProcessMark(self.pid, self.start_ticks, self.boot_id).send(signal.SIGCONT)  # False: gone, nothing is paused
+        ProcessMark(self.pid, self.start_ticks, self.boot_id).send(signal.SIGCONT)  # a no-op if it has exited
 
 
 class StartNode(msgspec.Struct, frozen=True, tag="start_node"):
-    """Start a node of a cluster on this machine, unless it runs."""
+    """Start a node of a local cluster unless it is running."""
 
     name: str
     config: str
@@ -78,7 +78,7 @@ class StartNode(msgspec.Struct, frozen=True, tag="start_node"):
 
 
 class RunCommand(msgspec.Struct, frozen=True, tag="run_command"):
-    """Run what starts or resumes a node again."""
+    """Run the user's command that starts or resumes a node."""
 
     name: str
     words: tuple[str, ...]
@@ -102,7 +102,7 @@ class RemoveFile(msgspec.Struct, frozen=True, tag="remove_file"):
         path = Path(self.path)
         with contextlib.suppress(FileNotFoundError):
             path.unlink(missing_ok=True)
-            sync_directory(path.parent)  # else it comes back when the power is lost soon after
+            sync_directory(path.parent)  # otherwise the file could reappear after a power failure
 
 
 class RemoveTree(msgspec.Struct, frozen=True, tag="remove_tree"):
@@ -112,7 +112,7 @@ class RemoveTree(msgspec.Struct, frozen=True, tag="remove_tree"):
     config: str
 
     def __str__(self) -> str:
-        return f"remove the directory {self.path} of the cluster of {self.config}"
+        return f"remove the directory {self.path} from the cluster in {self.config}"
 
     def undo(self) -> None:
         access = ClusterAccess.from_config(load_config(Path(self.config)))
@@ -121,38 +121,38 @@ class RemoveTree(msgspec.Struct, frozen=True, tag="remove_tree"):
 
 
 class RemoveCluster(msgspec.Struct, frozen=True, tag="remove_cluster"):
-    """End all nodes of a throw-away cluster, unmount its disks, and remove its folder."""
+    """Kill all nodes of a throw-away cluster, unmount its disks, and remove its directory."""
 
     folder: str
     config: str
     mounts: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return f"end the throw-away cluster and remove {self.folder}"
+        return f"stop the throw-away cluster and remove {self.folder}"
 
     def undo(self) -> None:
         if Path(self.config).exists():
             local = LocalCluster(load_config(Path(self.config)))
             for name in local.names:
-                with contextlib.suppress(DfsError):  # most often: it does not run
+                with contextlib.suppress(DfsError):  # usually because the node is not running
                     local.kill(name)
             if running := local.pids():
-                raise Overloaded(f"{', '.join(running)} of {self.config} still run after SIGKILL; is a disk hanging?")
+                raise Overloaded(f"{', '.join(running)} of {self.config} did not exit after SIGKILL; check the disks")
         for mount in self.mounts:
             if Path(mount).is_mount():
                 run_words(("umount", "--lazy", mount))
         shutil.rmtree(self.folder, ignore_errors=True)
         if Path(self.folder).exists():
-            raise DfsError(f"the folder {self.folder} cannot be removed")
+            raise DfsError(f"cannot remove directory {self.folder}")
 
 
 Step = ResumeProcess | StartNode | RunCommand | RemoveFile | RemoveTree | RemoveCluster
 
 
 def run_words(words: Sequence[str]) -> str:
-    """Run a command of the user's and return what it prints; raise `DfsError` with its last words when it fails."""
+    """Run a command and return its stdout; on failure, raise `DfsError` with the last lines of its output."""
     try:
-        done = subprocess.run(  # noqa: S603 - the user said so
+        done = subprocess.run(  # noqa: S603 - the user supplied the command
             words,
             capture_output=True,
             text=True,
@@ -162,12 +162,12 @@ def run_words(words: Sequence[str]) -> str:
             stdin=subprocess.DEVNULL,
         )
     except subprocess.TimeoutExpired:
-        raise Overloaded(f"{' '.join(words)} did not end within {COMMAND_TIMEOUT_S:g} s") from None
+        raise Overloaded(f"{' '.join(words)} timed out after {COMMAND_TIMEOUT_S:g} s") from None
     except OSError as error:
         raise DfsError(f"cannot run {words[0]}: {error.strerror or error}") from None
     if done.returncode:
-        told = (done.stderr or done.stdout).strip().splitlines()[-3:]
-        raise DfsError(f"{' '.join(words)} ended with {done.returncode}: {' / '.join(told)}")
+        lines = (done.stderr or done.stdout).strip().splitlines()[-3:]
+        raise DfsError(f"{' '.join(words)} exited with status {done.returncode}: {' / '.join(lines)}")
     return done.stdout
 
 
@@ -175,7 +175,7 @@ def run_words(words: Sequence[str]) -> str:
 
 
 class Head(msgspec.Struct, frozen=True, tag="head"):
-    """The first line: which run, on which cluster. `masters`: addresses, they tell clusters of one name apart."""
+    """The header line of a journal. `masters` holds addresses, which distinguish clusters with the same name."""
 
     run_id: str
     cluster: str
@@ -184,7 +184,7 @@ class Head(msgspec.Struct, frozen=True, tag="head"):
     begun_ms: int
 
 
-class _Taken(msgspec.Struct, frozen=True, tag="step"):
+class _Pending(msgspec.Struct, frozen=True, tag="step"):
     number: int
     step: Step
 
@@ -193,17 +193,17 @@ class _Done(msgspec.Struct, frozen=True, tag="done"):
     number: int
 
 
-_Line = Head | _Taken | _Done
+_Line = Head | _Pending | _Done
 _DECODER: msgspec.json.Decoder[_Line] = msgspec.json.Decoder(_Line)
 
 
-def state_folder() -> Path:
-    """Return where journals are: below XDG_STATE_HOME, one folder per user."""
+def state_directory() -> Path:
+    """Return the per-user directory for journals, under XDG_STATE_HOME."""
     return Path(platformdirs.user_state_dir("dfs")) / "chaos"
 
 
 class Journal:
-    """An open journal, locked. Used by one thread."""
+    """An open, locked undo journal. Not thread-safe."""
 
     def __init__(self, path: Path, file: FileIO, head: Head, steps: dict[int, Step]) -> None:
         self.path, self.head = path, head
@@ -211,23 +211,23 @@ class Journal:
         self._next = max(steps, default=0) + 1
 
     @classmethod
-    def begin(cls, folder: Path, head: Head) -> Journal:
-        """Make the journal of a new run."""
-        path = folder / f"{head.run_id}{SUFFIX}"
+    def begin(cls, directory: Path, head: Head) -> Journal:
+        """Create the journal for a new run."""
+        path = directory / f"{head.run_id}{SUFFIX}"
         try:
-            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb", buffering=0)
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             file.write(msgspec.json.encode(head) + b"\n")
             os.fsync(file.fileno())
-            sync_directory(folder)
+            sync_directory(directory)
         except OSError as error:
             raise ConfigError(f"cannot write the undo journal {path}: {error.strerror or error}") from None
         return cls(path, file, head, {})
 
     @classmethod
     def resume(cls, path: Path) -> Journal:
-        """Take over the journal of a run that died; raise `Conflict` while it is alive."""
+        """Open the journal of a dead run; raise `Conflict` if the run is still alive."""
         try:
             file = path.open("r+b", buffering=0)
         except OSError as error:
@@ -236,31 +236,31 @@ class Journal:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             file.close()
-            raise Conflict(f"the run of {path} is still at work; end it with Ctrl-C, it undoes all by itself") from None
-        head, steps, whole_size = _read(path)
-        file.truncate(whole_size)  # a torn last line: what comes next must not be glued to it
+            raise Conflict(f"the run that owns {path} is still active; Ctrl-C stops it and undoes its faults") from None
+        head, steps, complete_size = _read(path)
+        file.truncate(complete_size)  # drop a torn last line, which would corrupt the next one
         file.seek(0, os.SEEK_END)
         return cls(path, file, head, steps)
 
     @property
     def steps(self) -> list[tuple[int, Step]]:
-        """What is still to be undone, the latest first."""
+        """The pending steps, newest first."""
         return sorted(self._open.items(), reverse=True)
 
     def add(self, step: Step) -> int:
-        """Note a step, durably; only then may it be taken. Return its number."""
+        """Record a step durably and return its number. Call this before injecting the fault."""
         number, self._next = self._next, self._next + 1
-        self._write(_Taken(number, step))
+        self._write(_Pending(number, step))
         self._open[number] = step
         return number
 
     def done(self, number: int) -> None:
-        """Note that a step was undone."""
+        """Record that a step has been executed."""
         self._write(_Done(number))
         self._open.pop(number, None)
 
     def close(self) -> None:
-        """Let go of the file, and remove it when nothing is left to undo."""
+        """Close the journal, and delete it if no step is pending."""
         if not self._open:
             self.path.unlink(missing_ok=True)
         self._file.close()
@@ -272,34 +272,34 @@ class Journal:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             os.fsync(self._file.fileno())
         except OSError as error:
-            with contextlib.suppress(OSError):  # half a line would spoil the next one
+            with contextlib.suppress(OSError):  # a partial line would corrupt the next one
                 self._file.truncate(start)
                 self._file.seek(start)
             raise ConfigError(f"cannot write the undo journal {self.path}: {error.strerror or error}") from None
 
 
 def undo_all(journal: Journal) -> list[str]:
-    """Undo every open step, the latest first; return what could not be undone, in words. Those steps stay open.
+    """Execute all pending steps, newest first, and return a message for each failure. Failed steps stay pending.
 
-    A throw-away cluster goes as a whole: its daemons need not be brought back before.
+    For a throw-away cluster only the removal is executed, since its daemons need not be restarted first.
     """
     failures = []
     steps = journal.steps
-    goes_whole = any(isinstance(step, RemoveCluster) for _, step in steps)
+    removes_cluster = any(isinstance(step, RemoveCluster) for _, step in steps)
     for number, step in steps:
         try:
-            if not goes_whole or isinstance(step, RemoveCluster):
+            if not removes_cluster or isinstance(step, RemoveCluster):
                 step.undo()
             journal.done(number)
-        except (DfsError, OSError) as error:  # the journal's own, too: its disk may be full
-            words = f"for {step.name}" if isinstance(step, RunCommand) else step  # a command's error names it
+        except (DfsError, OSError) as error:  # includes journal writes, whose disk may be full
+            words = f"for {step.name}" if isinstance(step, RunCommand) else step  # the error already quotes the command
             failures.append(f"{words}: {error}")
     return failures
 
 
 @dataclass(frozen=True, slots=True)
 class Unfinished:
-    """A journal in the state folder: a run that is at work (`is_alive`), or one that died with `steps` to undo."""
+    """The journal of a run that is still active (`is_alive`) or that died with pending `steps`."""
 
     path: Path
     head: Head
@@ -307,11 +307,14 @@ class Unfinished:
     is_alive: bool
 
 
-def unfinished(folder: Path, damaged: dict[Path, str] | None = None) -> list[Unfinished]:
-    """Return all journals of a folder, the oldest first. `damaged` gets why others cannot be read, or it is raised."""
+def unfinished(directory: Path, damaged: dict[Path, str] | None = None) -> list[Unfinished]:
+    """Return the journals in a directory, oldest first.
+
+    An unreadable journal raises `ConfigError`, unless `damaged` is given to collect the error messages.
+    """
     found = []
-    for path in sorted(folder.glob(f"*{SUFFIX}")):
-        with contextlib.suppress(FileNotFoundError):  # it ended this very moment
+    for path in sorted(directory.glob(f"*{SUFFIX}")):
+        with contextlib.suppress(FileNotFoundError):  # the run has just finished
             with path.open("rb") as file:
                 is_alive = False
                 try:
@@ -330,11 +333,11 @@ def unfinished(folder: Path, damaged: dict[Path, str] | None = None) -> list[Unf
 
 
 def _read(path: Path) -> tuple[Head, dict[int, Step], int]:
-    """Return the head, the open steps, and the size of all whole lines."""
+    """Return the header, the pending steps, and the size in bytes of the complete lines."""
     try:
         size = path.stat().st_size
         if size > FILE_SIZE_MAX:
-            raise ConfigError(f"the undo journal {path} has {size} bytes, over {FILE_SIZE_MAX}: it is not one of ours")
+            raise ConfigError(f"{path} is too large for an undo journal: {size} bytes, limit {FILE_SIZE_MAX}")
         content = path.read_bytes()
     except FileNotFoundError:
         raise
@@ -344,12 +347,12 @@ def _read(path: Path) -> tuple[Head, dict[int, Step], int]:
     try:
         lines = [_DECODER.decode(line) for line in whole.splitlines()]
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ConfigError(f"the undo journal {path} is damaged ({error}); undo by hand what it lists") from None
+        raise ConfigError(f"the undo journal {path} is corrupt ({error}); perform the listed steps manually") from None
     if not lines or not isinstance(lines[0], Head):
-        raise ConfigError(f"the undo journal {path} has no head; remove it: a run that began has written one")
+        raise ConfigError(f"the undo journal {path} has no header, so its run injected no faults; delete the file")
     steps: dict[int, Step] = {}
     for line in lines[1:]:
-        if isinstance(line, _Taken):
+        if isinstance(line, _Pending):
             steps[line.number] = line.step
         elif isinstance(line, _Done):
             steps.pop(line.number, None)

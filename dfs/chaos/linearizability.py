@@ -1,9 +1,9 @@
-"""Is this history of concurrent calls linearizable? A checker after Wing and Gong, with Lowe's memory of tried states.
+"""A linearizability checker: the Wing and Gong algorithm with Lowe's memoization of visited states.
 
 Sources: J. Wing, C. Gong, Testing and Verifying Concurrent Objects (1993); G. Lowe, Testing for linearizability (2017).
-Only the order of events counts, not their times; a `Model` tells what an operation means. A call whose outcome is
-unknown may take effect at any moment after it began, or never. Check objects that do not touch each other one by one
-(`split`): linearizability is local, and the search is exponential in the calls that overlap.
+Only the order of events matters, not their timestamps. A `Model` defines the sequential semantics. A call with an
+unknown outcome may take effect at any point after its invocation, or never. Check independent objects separately
+(`split`): linearizability is compositional, and the search is exponential in the number of overlapping calls.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Any
 
 from dfs.formatting import count_text
 
-STORY_CALLS = 8  # that a story quotes
-UNKNOWN: Any = type("Unknown", (), {"__repr__": lambda _self: "UNKNOWN"})()  # an outcome that nobody saw
+EXPLAINED_CALLS = 8  # calls quoted in an explanation
+UNKNOWN: Any = type("Unknown", (), {"__repr__": lambda _self: "UNKNOWN"})()  # the result of an indeterminate call
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call on object `key`. `begun` and `ended` count events of the whole history; `ended` None: never known."""
+    """A call on the object `key`. `begun` and `ended` are global event numbers; `ended` is None if indeterminate."""
 
     key: Hashable
     name: str
@@ -37,7 +37,7 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """What an object does alone. `step(state, name, argument)` returns the result and the next (hashable) state."""
+    """A sequential specification. `step(state, name, argument)` returns the result and the next (hashable) state."""
 
     initial: Hashable
     step: Callable[[Any, str, Any], tuple[Any, Hashable]]
@@ -45,14 +45,14 @@ class Model:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """`story` tells, for a history that is not linearizable, how far an order was found and what fits nowhere."""
+    """The result of a check. On failure, `story` shows the longest valid prefix and the call that cannot follow it."""
 
     is_linearizable: bool
     story: str = ""
 
 
 class _Event:
-    """The begin or the end of a call in a doubly linked list; the begin knows its `end`."""
+    """The invocation or response of a call, in a doubly linked list. `end` points to the response."""
 
     __slots__ = ("call", "end", "next", "number", "previous")
 
@@ -61,16 +61,16 @@ class _Event:
         self.next: _Event | None = None
         self.previous: _Event | None = None
 
-    def take_out(self) -> None:
-        """Unlink the begin of a call and its end."""
+    def unlink(self) -> None:
+        """Unlink the invocation and its response."""
         for event in (self, self.end):
             if event is not None and event.previous is not None:
                 event.previous.next = event.next
                 if event.next is not None:
                     event.next.previous = event.previous
 
-    def put_back(self) -> None:
-        """Link both again; only right for the one that was taken out last."""
+    def relink(self) -> None:
+        """Reverse `unlink`. Only valid for the most recently unlinked call."""
         for event in (self.end, self):
             if event is not None and event.previous is not None:
                 event.previous.next = event
@@ -86,26 +86,26 @@ def split(history: Iterable[Call]) -> dict[Hashable, list[Call]]:
 
 
 def check(history: Sequence[Call], model: Model) -> Verdict:
-    """Look for an order of the calls of one object that explains all results."""
+    """Search for a linearization of the calls on one object."""
     head = _linked(history)
     state: Any = model.initial
-    draw = random.Random(0)  # noqa: S311 - two sets of calls with one mark: as likely as two equal 128-bit draws
-    tokens = [draw.getrandbits(128) for _ in history]
-    done = 0  # the set of calls in the order so far, as a sum of tokens: of one size however long the history is
-    order: list[tuple[_Event, Any]] = []  # chosen, with the state before each
-    longest, ends = 0, list[Call]()  # of the longest order that was ever found: how many calls, and the last of them
-    stuck: Call | None = None  # the call that ended unexplained after the longest order
+    rng = random.Random(0)  # noqa: S311 - only a hash; collisions of 128-bit tokens are negligible
+    tokens = [rng.getrandbits(128) for _ in history]
+    done = 0  # the set of linearized calls as an XOR of their tokens, which has constant size
+    order: list[tuple[_Event, Any]] = []  # the linearized calls, each with the state before it
+    longest, ends = 0, list[Call]()  # the length and the last calls of the longest prefix found
+    stuck: Call | None = None  # the call that could not follow the longest prefix
     tried: set[tuple[int, Hashable]] = set()
     event = head.next
     while event is not None:
-        if event.end is event:  # the end of a call that is not in the order yet: something before was wrong
+        if event.end is event:  # the response of a call that is not linearized yet: backtrack
             if stuck is None or len(order) > longest:
-                stuck, longest, ends = event.call, len(order), [chosen.call for chosen, _ in order[-STORY_CALLS:]]
+                stuck, longest, ends = event.call, len(order), [chosen.call for chosen, _ in order[-EXPLAINED_CALLS:]]
             if not order:
                 return Verdict(False, _story(stuck, longest, ends))
             event, state = order.pop()
             done ^= tokens[event.number]
-            event.put_back()
+            event.relink()
             event = event.next
             continue
         call = event.call
@@ -118,9 +118,9 @@ def check(history: Sequence[Call], model: Model) -> Verdict:
         tried.add(mark)
         order.append((event, state))
         state, done = after, mark[0]
-        event.take_out()
+        event.unlink()
         event = head.next
-    return Verdict(True)  # no end is left: all that ended is explained
+    return Verdict(True)  # every completed call is linearized
 
 
 def _linked(history: Sequence[Call]) -> _Event:
@@ -142,4 +142,4 @@ def _linked(history: Sequence[Call]) -> _Event:
 
 def _story(stuck: Call, longest: int, ends: list[Call]) -> str:
     tail = "".join(f"\n    {call}" for call in ends)
-    return f"no order explains {stuck}\n  the longest order found ({count_text(longest, 'call')}) ends:{tail}"
+    return f"cannot linearize {stuck}\n  the longest valid order ({count_text(longest, 'call')}) ends with:{tail}"

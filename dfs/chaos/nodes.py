@@ -1,9 +1,7 @@
-"""The daemons that a run can reach, and how each fault is done to one of them.
+"""Find the daemons that a chaos run can control, and implement each fault for them.
 
-Each way to break one has its words and the steps that undo it. Whether it is safe is decided by dfs.chaos.guard.
-
-A daemon is reached in one of three ways: by the pid files of `dfs up` on this machine, as one process that may be
-paused, or by commands of the user that stop and start it wherever it runs.
+A daemon is controlled through the pid files of `dfs up`, through a process ID (pause only), or through commands that
+stop and start it on any machine. dfs.chaos.guard decides whether a fault is safe.
 """
 
 from __future__ import annotations
@@ -28,136 +26,139 @@ from dfs.local.process import ProcessMark
 FILLER_PIECE_SIZE = 1 << 20  # bytes
 FILLER = "filler"
 SYSTEMD_UNIT = "dfs-{role}@{name}"  # as in deploy/
-COMMAND_LINE_SHOWN = 120  # characters of what a process runs
+COMMAND_LINE_SHOWN = 120  # characters of a process's command line shown in the plan
 _PROBE_TIMEOUT_S = 20.0
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
-    """How one fault is done to one daemon. `steps` are noted before `strike`, and undone in reverse.
+class Injector:
+    """The implementation of one fault for one daemon.
 
-    `undo` does what no other process could: it is for clusters that end with this one.
+    `steps` returns the undo steps, which are journaled before `inject` is called and later executed in reverse order.
+    `undo` is an extra undo action that is not journaled, for test clusters that do not outlive this process.
     """
 
-    words: str  # for the plan
+    description: str  # shown in the plan
     steps: Callable[[], tuple[Step, ...]]
-    strike: Callable[[], object]
+    inject: Callable[[], object]
     undo: Callable[[], None] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A daemon with the faults that can be done to it; `where`: how it is reached, for the summary."""
+    """A daemon and the faults that it supports. `where` describes how it is controlled, for the plan summary."""
 
     name: str
     is_master: bool
     where: str
-    ways: Mapping[Action, Way] = field(default_factory=dict)
+    injectors: Mapping[Action, Injector] = field(default_factory=dict)
 
 
-# --- by the pid files of `dfs up`
+# --- daemons started by `dfs up`
 
 
 def local_nodes(config: ClusterConfig, disks: Mapping[str, Path] | None = None) -> list[Node]:
     """Return the daemons of `dfs up` that run on this machine and that this user may signal.
 
-    `disks` is only given for a cluster all of which may be lost, so that disks can be wiped: where the small disks of
-    their own are mounted that can be filled.
+    Pass `disks` only for a disposable cluster: it enables the wipe fault, and the fill fault for each node that it maps
+    to the mount point of a small dedicated disk.
     """
     local, found = LocalCluster(config), []
     for name, pid in local.pids().items():
         if _is_ours(pid):
-            ways = _local_ways(local, name)
+            injectors = _local_injectors(local, name)
             if disks is not None:
-                ways |= _harsh_ways(local, name, disks.get(name))
-            found.append(Node(name, _is_master(config, name), f"process {pid} of dfs up", ways))
+                injectors |= _destructive_injectors(local, name, disks.get(name))
+            found.append(Node(name, _is_master(config, name), f"process {pid} of dfs up", injectors))
     return found
 
 
-def _local_ways(local: LocalCluster, name: str) -> dict[Action, Way]:
+def _local_injectors(local: LocalCluster, name: str) -> dict[Action, Injector]:
     start = StartNode(name, str(local.config.source))
     return {
-        Action.KILL: Way(f"SIGKILL to {name}, then start it again", lambda: (start,), lambda: local.kill(name)),
-        Action.RESTART: Way(f"SIGTERM to {name}, then start it again", lambda: (start,), lambda: local.stop(name)),
+        Action.KILL: Injector(f"SIGKILL to {name}, then start it again", lambda: (start,), lambda: local.kill(name)),
+        Action.RESTART: Injector(f"SIGTERM to {name}, then start it again", lambda: (start,), lambda: local.stop(name)),
         Action.PAUSE: _pause(name, f"SIGSTOP to {name}, then SIGCONT", lambda: ProcessMark.load(local.pid_path(name))),
     }
 
 
-def _harsh_ways(local: LocalCluster, name: str, disk: Path | None) -> dict[Action, Way]:
+def _destructive_injectors(local: LocalCluster, name: str, disk: Path | None) -> dict[Action, Injector]:
     node, start = _section(local.config, name), StartNode(name, str(local.config.source))
-    folders = (node.data_dir,) if isinstance(node, MasterConfig) else node.data_dirs
+    directories = (node.data_dir,) if isinstance(node, MasterConfig) else node.data_dirs
 
     def wipe() -> None:
         local.kill(name)
-        for folder in folders:
-            empty(folder)
+        for directory in directories:
+            empty(directory)
 
-    words = f"SIGKILL to {name}, empty {', '.join(map(str, folders))}, then start it again"
-    ways = {Action.WIPE: Way(words, lambda: (start,), wipe)}
+    words = f"SIGKILL to {name}, empty {', '.join(map(str, directories))}, then start it again"
+    injectors = {Action.WIPE: Injector(words, lambda: (start,), wipe)}
     if disk is not None:
         filler = disk / FILLER
 
-        def crowd_out() -> None:
+        def fill_disk() -> None:
             if not disk.is_mount():
-                raise InvalidArgument(f"{disk} is not a disk of its own: filling it would fill this machine's")
+                raise InvalidArgument(f"refusing to fill {disk}: it is not a separate file system")
             fill(filler)
 
-        steps = (start, RemoveFile(str(filler)))  # it may have stopped for lack of room
-        ways[Action.FILL] = Way(f"fill the disk of {name} by {filler}, then remove that", lambda: steps, crowd_out)
-    return ways
+        steps = (start, RemoveFile(str(filler)))  # the daemon may have exited because its disk was full
+        injectors[Action.FILL] = Injector(
+            f"fill the disk of {name} with {filler}, then remove it", lambda: steps, fill_disk
+        )
+    return injectors
 
 
-def _pause(name: str, words: str, find: Callable[[], ProcessMark | None]) -> Way:
-    noted: list[ProcessMark] = []  # the one that is resumed is the one to be paused, whoever starts another meanwhile
+def _pause(name: str, words: str, find: Callable[[], ProcessMark | None]) -> Injector:
+    journaled: list[ProcessMark] = []  # pause the journaled process, even if the daemon is restarted in between
 
     def steps() -> tuple[Step, ...]:
         mark = find()
         if mark is None or not mark.is_running:
-            raise InvalidArgument(f"{name} does not run, so it cannot be paused")
-        noted[:] = [mark]
+            raise InvalidArgument(f"cannot pause {name}: it is not running")
+        journaled[:] = [mark]
         return (ResumeProcess(name, mark.pid, mark.start_ticks, mark.boot_id),)
 
-    def strike() -> None:
-        if not noted[0].send(signal.SIGSTOP):
-            raise InvalidArgument(f"process {noted[0].pid} of {name}, which was to be paused, is gone")
+    def inject() -> None:
+        if not journaled[0].send(signal.SIGSTOP):
+            raise InvalidArgument(f"cannot pause {name}: process {journaled[0].pid} has exited")
 
-    return Way(words, steps, strike)
+    return Injector(words, steps, inject)
 
 
-def empty(folder: Path, kept: str = "") -> None:
-    """Remove all that a folder holds, but for `kept`. The folder stays: a disk may be mounted there."""
-    for path in folder.iterdir():
+def empty(directory: Path, kept: str = "") -> None:
+    """Delete everything in a directory except the entry `kept`. The directory stays, as it may be a mount point."""
+    for path in directory.iterdir():
         if path.name != kept:
             shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
 def fill(filler: Path) -> None:
-    """Let a file grow until no byte more fits on its disk."""
+    """Extend a file until its disk is completely full."""
     for size in (FILLER_PIECE_SIZE, 1):
         with contextlib.suppress(OSError), filler.open("ab", buffering=0) as file:
             while True:
                 file.write(bytes(size))
 
 
-# --- by process ids
+# --- daemons identified by process ID
 
 
 def process_node(config: ClusterConfig, name: str, pid: int) -> Node:
-    """Return a daemon that is known by its process id alone: it can be paused, not started again."""
+    """Return a daemon identified only by its process ID. It can be paused but not restarted."""
     _section(config, name)
     mark = ProcessMark.of(pid)
     if mark is None:
         raise InvalidArgument(f"there is no process {pid} for {name}")
-    if pid in _own_line():
-        raise InvalidArgument(f"process {pid} is no {name}: it runs this command, and nobody would resume it")
+    if pid in _ancestors():
+        raise InvalidArgument(f"process {pid} is not {name}: it is this command or an ancestor, and cannot be paused")
     if not _is_ours(pid):
         raise InvalidArgument(f"process {pid} of {name} belongs to another user; run as that user, or as root")
-    way = _pause(name, f"SIGSTOP to process {pid} ({name}), then SIGCONT", lambda: mark)
-    return Node(name, _is_master(config, name), f"process {pid}, {_command_line(pid)}", {Action.PAUSE: way})
+    injector = _pause(name, f"SIGSTOP to process {pid} ({name}), then SIGCONT", lambda: mark)
+    return Node(name, _is_master(config, name), f"process {pid}, {_command_line(pid)}", {Action.PAUSE: injector})
 
 
-def _own_line() -> list[int]:
-    """Return this process, its parent, and so on."""
+def _ancestors() -> list[int]:
+    """Return the IDs of this process and its ancestors."""
     line, pid = list[int](), os.getpid()
     while pid > 0:
         line.append(pid)
@@ -168,11 +169,11 @@ def _own_line() -> list[int]:
 
 
 def _command_line(pid: int) -> str:
-    """Return what a process runs, as much as tells people whether it is the one that they meant."""
+    """Return the start of a process's command line, so that the user can confirm that it is the right one."""
     with contextlib.suppress(OSError):
         words = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").rstrip("\0").split("\0")
         return shlex.join(words)[:COMMAND_LINE_SHOWN]
-    return "gone"
+    return "exited"
 
 
 def _is_ours(pid: int) -> bool:
@@ -181,12 +182,12 @@ def _is_ours(pid: int) -> bool:
     return False
 
 
-# --- by commands
+# --- daemons controlled by commands
 
 
 @dataclass(frozen=True, slots=True)
 class Commands:
-    """Templates of commands; {name}, {role} and {host} of a daemon are put into their words. "" = not possible."""
+    """Command templates with the placeholders {name}, {role} and {host}. An empty template disables its fault."""
 
     stop: str = ""
     start: str = ""
@@ -195,13 +196,13 @@ class Commands:
     resume: str = ""
 
     def check(self) -> None:
-        """Raise `InvalidArgument` when something could be done that could not be undone."""
+        """Raise `InvalidArgument` unless each fault command is paired with the command that undoes it."""
         if (self.stop or self.kill) and not self.start:
-            raise InvalidArgument("a command that stops or kills needs --start-command, which undoes it")
+            raise InvalidArgument("--stop-command and --kill-command require --start-command")
         if bool(self.pause) != bool(self.resume):
-            raise InvalidArgument("--pause-command and --resume-command belong together")
+            raise InvalidArgument("--pause-command and --resume-command must be used together")
         if self.start and not (self.stop or self.kill):
-            raise InvalidArgument("--start-command alone breaks nothing; give --stop-command or --kill-command, too")
+            raise InvalidArgument("--start-command requires --stop-command or --kill-command")
 
 
 SYSTEMD = Commands(
@@ -216,36 +217,36 @@ SYSTEMD = Commands(
 def command_nodes(
     config: ClusterConfig, commands: Commands, names: Iterable[str], where: str = "the given commands"
 ) -> list[Node]:
-    """Return daemons that are reached by the user's commands."""
+    """Return the named daemons, controlled by the given commands."""
     commands.check()
     found = []
     for name in names:
-        ways = {
-            action: _command_way(name, _filled(strike, config, name), _filled(undo, config, name))
-            for action, strike, undo in (
+        injectors = {
+            action: _command_injector(name, _expand(inject, config, name), _expand(undo, config, name))
+            for action, inject, undo in (
                 (Action.RESTART, commands.stop, commands.start),
                 (Action.KILL, commands.kill, commands.start),
                 (Action.PAUSE, commands.pause, commands.resume),
             )
-            if strike
+            if inject
         }
-        found.append(Node(name, _is_master(config, name), where, ways))
+        found.append(Node(name, _is_master(config, name), where, injectors))
     return found
 
 
 def systemd_nodes(config: ClusterConfig) -> list[Node]:
-    """Return the daemons of the units in deploy/ that are active on this machine."""
-    active = [name for name in config.nodes if _is_active(_filled(SYSTEMD_UNIT, config, name)[0])]
+    """Return the daemons whose systemd units (see deploy/) are active on this machine."""
+    active = [name for name in config.nodes if _is_active(_expand(SYSTEMD_UNIT, config, name)[0])]
     return command_nodes(config, SYSTEMD, active, "systemd on this machine")
 
 
-def _command_way(name: str, strike: tuple[str, ...], undo: tuple[str, ...]) -> Way:
-    words = f"`{shlex.join(strike)}`, then `{shlex.join(undo)}`"
-    return Way(words, lambda: (RunCommand(name, undo),), lambda: run_words(strike))
+def _command_injector(name: str, inject: tuple[str, ...], undo: tuple[str, ...]) -> Injector:
+    words = f"`{shlex.join(inject)}`, then `{shlex.join(undo)}`"
+    return Injector(words, lambda: (RunCommand(name, undo),), lambda: run_words(inject))
 
 
-def _filled(template: str, config: ClusterConfig, name: str) -> tuple[str, ...]:
-    """Return the words of a command. They are split first and filled then: no name can add a word."""
+def _expand(template: str, config: ClusterConfig, name: str) -> tuple[str, ...]:
+    """Expand a template into an argument list. Splitting comes first, so a substituted value cannot add arguments."""
     node = _section(config, name)
     values = {
         "name": name,
@@ -256,20 +257,20 @@ def _filled(template: str, config: ClusterConfig, name: str) -> tuple[str, ...]:
         return tuple(word.format(**values) for word in shlex.split(template))
     except (KeyError, IndexError, ValueError) as error:
         raise InvalidArgument(
-            f"the command {template!r} is not understood ({error}); it may use {{name}}, {{role}} and {{host}}"
+            f"invalid command template {template!r} ({error}); valid placeholders are {{name}}, {{role}} and {{host}}"
         ) from None
 
 
 def _is_active(unit: str) -> bool:
     try:
         done = subprocess.run(  # noqa: S603 - the unit's name comes from cluster.ini
-            ["systemctl", "is-active", "--quiet", unit],  # noqa: S607 - where it is differs between distributions
+            ["systemctl", "is-active", "--quiet", unit],  # noqa: S607 - its path differs between distributions
             timeout=_PROBE_TIMEOUT_S,
             check=False,
             capture_output=True,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise ConfigError(f"cannot ask systemctl for {unit}: {error}") from None
+        raise ConfigError(f"cannot query the state of {unit} with systemctl: {error}") from None
     return done.returncode == 0
 
 

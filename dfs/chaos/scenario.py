@@ -1,9 +1,9 @@
-"""Decide what is broken, when, and for how long: the plan of a run follows from its seed.
+"""Generate the fault plan of a chaos run from its seed: which faults, when, and for how long.
 
-Whether a fault is safe at its moment is decided by dfs.chaos.guard, how it is done by dfs.chaos.nodes.
+dfs.chaos.guard decides whether a fault is safe when it is due, and dfs.chaos.nodes injects it.
 
-Masters and chunk servers are two sides. Each side has one fault at a time; which one of the followers or servers it
-hits is drawn when it strikes, from `choice`: by then others may lead.
+The masters and the chunk servers each have a track with at most one fault at a time. Targets are selected from `choice`
+at injection time, because the leader may have changed by then.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ import random
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-CALM_S = (2.0, 6.0)  # between two faults of one side: time to see the cluster work as ever
-FIRST_S = 2.0  # at least so long it works undisturbed, to compare with
+PAUSE_S = (2.0, 6.0)  # range of the fault-free interval between two faults on one track
+FIRST_S = 2.0  # minimum time before the first fault, as a baseline
 
 
 class Action(enum.Enum):
-    """What is done to a daemon. The first three leave what it stores alone."""
+    """What a fault does to a daemon. The first three do not affect its stored data."""
 
-    KILL = "kill"  # SIGKILL, started again
-    PAUSE = "pause"  # SIGSTOP, SIGCONT
-    RESTART = "restart"  # stopped in good order, started again
-    WIPE = "wipe"  # killed, its disk emptied, started again
-    FILL = "fill"  # its disk is filled to the last byte
-    # Only clusters of dfs's own tests can be given these: they need root, or daemons that were started for it.
-    DAMAGE = "damage"  # a bit of one replica on disk is flipped
-    RESTORE = "restore"  # its folder is replaced by an older copy of itself
-    REVIVE = "revive"  # its old machine is switched on again after it was replaced
-    ISOLATE = "isolate"  # cut off from the other masters, or a server from all; clients still reach it
-    DEAFEN = "deafen"  # it hears no other master, and they hear it
-    FAIL_DISK = "fail-disk"  # every call on its disk is an error (EIO)
-    CUT_POWER = "cut-power"  # killed, and what its disk had not synced is lost
-    JUMP_CLOCK = "jump-clock"  # its time of day is another one; back again at the end
-    WRONG_CLOCK = "wrong-clock"  # started again with another time of day, as after an empty battery
+    KILL = "kill"  # SIGKILL, then start
+    PAUSE = "pause"  # SIGSTOP, then SIGCONT
+    RESTART = "restart"  # graceful stop, then start
+    WIPE = "wipe"  # SIGKILL, erase the data directory, then start
+    FILL = "fill"  # fill the disk completely
+    # Only the test suite uses the following, which need root or specially launched daemons.
+    DAMAGE = "damage"  # flip one bit of a replica on disk
+    RESTORE = "restore"  # replace the data directory with an older copy
+    REVIVE = "revive"  # replace a master, then start it on its old disk
+    ISOLATE = "isolate"  # partition the node from the masters; clients can still reach it
+    DEAFEN = "deafen"  # one-way partition: drop packets from the other masters
+    FAIL_DISK = "fail-disk"  # fail all disk I/O with EIO
+    CUT_POWER = "cut-power"  # SIGKILL, and discard all writes that were not fsynced
+    JUMP_CLOCK = "jump-clock"  # step the wall clock, then step it back
+    WRONG_CLOCK = "wrong-clock"  # restart with a wrong wall clock, as after an RTC battery failure
 
 
-class Victim(enum.Enum):
-    """To whom. The last three take the quorum of the masters: no user's cluster is given them."""
+class Target(enum.Enum):
+    """The nodes that a fault targets. The last three lose the quorum and are never used on a user's cluster."""
 
     LEADER = "leader"
     FOLLOWER = "follower"
@@ -49,41 +49,41 @@ class Victim(enum.Enum):
 
     @property
     def is_master(self) -> bool:
-        return self is not Victim.SERVER
+        return self is not Target.SERVER
 
     @property
-    def takes_quorum(self) -> bool:
-        return self in (Victim.TWO_MASTERS, Victim.ALL_MASTERS, Victim.EVERYTHING)
+    def loses_quorum(self) -> bool:
+        return self in (Target.TWO_MASTERS, Target.ALL_MASTERS, Target.EVERYTHING)
 
 
 @dataclass(frozen=True, slots=True)
 class FaultKind:
-    """Written `kill-leader`, `pause-server`: an action and its victim."""
+    """An action and its target, written as `kill-leader` or `pause-server`."""
 
     action: Action
-    victim: Victim
+    target: Target
 
     def __str__(self) -> str:
-        return f"{self.action.value}-{self.victim.value}"
+        return f"{self.action.value}-{self.target.value}"
 
 
-GENTLE: tuple[FaultKind, ...] = tuple(
-    FaultKind(action, victim)
+NON_DESTRUCTIVE: tuple[FaultKind, ...] = tuple(
+    FaultKind(action, target)
     for action in (Action.KILL, Action.PAUSE, Action.RESTART)
-    for victim in (Victim.LEADER, Victim.FOLLOWER, Victim.SERVER)
+    for target in (Target.LEADER, Target.FOLLOWER, Target.SERVER)
 )
-HARSH: tuple[FaultKind, ...] = (  # these destroy or crowd out what is stored: on throw-away clusters only
-    FaultKind(Action.WIPE, Victim.FOLLOWER),
-    FaultKind(Action.WIPE, Victim.SERVER),
-    FaultKind(Action.FILL, Victim.LEADER),
-    FaultKind(Action.FILL, Victim.SERVER),
+DESTRUCTIVE: tuple[FaultKind, ...] = (  # these erase data or fill disks, so they are for throw-away clusters only
+    FaultKind(Action.WIPE, Target.FOLLOWER),
+    FaultKind(Action.WIPE, Target.SERVER),
+    FaultKind(Action.FILL, Target.LEADER),
+    FaultKind(Action.FILL, Target.SERVER),
 )
-KINDS: dict[str, FaultKind] = {str(kind): kind for kind in GENTLE + HARSH}
+KINDS: dict[str, FaultKind] = {str(kind): kind for kind in NON_DESTRUCTIVE + DESTRUCTIVE}
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Times count from the begin of the run. `choice` in [0, 1) picks the victims, `count` of them."""
+    """A planned fault, in seconds since the start of the run. `choice`, in [0, 1), selects `count` targets."""
 
     begin_s: float
     end_s: float
@@ -92,10 +92,10 @@ class Fault:
     count: int = 1
 
     def pick(self, names: Sequence[str]) -> tuple[str, ...]:
-        """Return the victims among those that fit, sorted names."""
+        """Select the targets from the sorted names of the candidates."""
         first, count = int(self.choice * len(names)), self.count
-        if self.kind.victim.takes_quorum:
-            count = 2 if self.kind.victim is Victim.TWO_MASTERS else len(names)
+        if self.kind.target.loses_quorum:
+            count = 2 if self.kind.target is Target.TWO_MASTERS else len(names)
         return tuple(names[(first + n) % len(names)] for n in range(min(count, len(names))))
 
 
@@ -105,25 +105,25 @@ def plan_faults(
     kinds: Collection[FaultKind],
     outage_s: tuple[float, float],
     servers_max: int = 1,
-    calm_s: tuple[float, float] = CALM_S,
+    pause_s: tuple[float, float] = PAUSE_S,
 ) -> tuple[Fault, ...]:
-    """Return the faults of both sides by their begins; all end within `duration_s`.
+    """Return the faults of both tracks, ordered by start time. All of them end within `duration_s`.
 
-    `outage_s`: how long one stands, least and most; `servers_max`: how many chunk servers one fault may take at once.
+    `outage_s` is the range of fault durations. `servers_max` limits the chunk servers that one fault may target.
     """
     rng = random.Random(f"chaos {seed}")  # noqa: S311 - a seed must replay
     faults: list[Fault] = []
     for is_master in (True, False):
-        side = [kind for kind in sorted(kinds, key=str) if kind.victim.is_master is is_master]
+        track = [kind for kind in sorted(kinds, key=str) if kind.target.is_master is is_master]
         left: list[FaultKind] = []
         now_s = FIRST_S + rng.uniform(0, 1)
-        while side and (end_s := now_s + rng.uniform(*outage_s)) < duration_s:
+        while track and (end_s := now_s + rng.uniform(*outage_s)) < duration_s:
             if not left:
-                left = rng.sample(side, len(side))  # each kind comes once before any comes again
+                left = rng.sample(track, len(track))  # use every kind once before repeating any
             kind = left.pop()
             takes_many = kind.action in (Action.KILL, Action.PAUSE, Action.RESTART)
             choice = rng.random()
             count = rng.randint(1, 1 if is_master else servers_max) if takes_many else 1
             faults.append(Fault(now_s, end_s, kind, choice, count))
-            now_s = end_s + rng.uniform(*calm_s)
+            now_s = end_s + rng.uniform(*pause_s)
     return tuple(sorted(faults, key=lambda fault: fault.begin_s))

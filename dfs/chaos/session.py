@@ -1,7 +1,7 @@
-"""A user's run from the wish to the report: find daemons, plan, ask the guard, break, undo, judge, write down.
+"""Implement `dfs chaos`: find the daemons, plan and run the faults, check the history, and write the report.
 
-A throw-away cluster exists for one run: on loopback, in a temporary folder. Where this user may mount, each of its
-nodes has a small disk in memory, so that filling one hurts nobody else.
+A throw-away cluster exists for one run, on loopback and in a temporary directory. If the user may mount file systems,
+its nodes can have small tmpfs disks, so that filling one affects nothing else.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from typing import Any
 
 from dfs import __version__
 from dfs.chaos.clients import Clients, Load
-from dfs.chaos.guard import ClusterView, Weakest, refusals, troubles
-from dfs.chaos.journal import Head, Journal, RemoveCluster, RemoveTree, run_words, state_folder, undo_all, unfinished
+from dfs.chaos.guard import ClusterView, LeastReplicated, health_problems, refusals
+from dfs.chaos.journal import Head, Journal, RemoveCluster, RemoveTree, run_words, state_directory, undo_all, unfinished
 from dfs.chaos.nodes import Commands, Node, command_nodes, local_nodes, process_node, systemd_nodes
 from dfs.chaos.report import About, Report, assemble, write
-from dfs.chaos.run import ChaosRun, Watch, candidates, find_weakest
-from dfs.chaos.scenario import GENTLE, HARSH, Action, Fault, FaultKind, plan_faults
+from dfs.chaos.run import ChaosRun, Monitor, candidates, find_least_replicated
+from dfs.chaos.scenario import DESTRUCTIVE, NON_DESTRUCTIVE, Action, Fault, FaultKind, plan_faults
 from dfs.chaos.verdict import Story, judge
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
@@ -39,17 +39,17 @@ from dfs.system.signals import handled
 
 REPORT_PREFIX = "dfs-chaos-"
 ROOT_PREFIX = "/.chaos-"
-LOOK_S = 3.0  # patience with a cluster that is not whole before a run is refused
+HEALTH_WAIT_S = 3.0  # how long to wait for an unhealthy cluster before refusing the run
 SEED_MAX = 1_000_000
-MASTERS, CHUNK_SERVERS, REPLICATION = 3, 4, 3  # of a throw-away cluster
-CHUNK_SIZE = 128 * 1024  # bytes: the larger files of the run have three chunks
+MASTERS, CHUNK_SERVERS, REPLICATION = 3, 4, 3  # for a throw-away cluster
+CHUNK_SIZE = 128 * 1024  # bytes; the workload's largest files have three chunks
 UP_WAIT_S = 120.0
-DISK_SIZE_MIB = 256  # memory that is taken only while the disk is full
+DISK_SIZE_MIB = 256  # a tmpfs uses this much memory only while it is full
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wishes:
-    """What the user asked for. `config` None: a throw-away cluster; `kinds` (): all that can be done."""
+    """The options of a run. `config` is None for a throw-away cluster; empty `kinds` means all supported faults."""
 
     config: ClusterConfig | None
     duration_s: float
@@ -65,8 +65,8 @@ class Wishes:
 
 
 @dataclass(frozen=True, slots=True)
-class Planned:
-    """What a run would do now. `steps`: begin_s, end_s, fault, targets, and the exact words of the action."""
+class Plan:
+    """The plan of a run. Each of `steps` has the keys begin_s, end_s, fault, targets and action."""
 
     wishes: Wishes
     seed: int
@@ -76,18 +76,18 @@ class Planned:
     refusals: tuple[str, ...]
 
     def summary(self) -> Iterator[str]:
-        """Yield what somebody must know who says yes."""
+        """Yield the lines that the user sees before confirming the run."""
         wishes = self.wishes
         if wishes.config is None:
-            yield f"a throw-away cluster: {MASTERS} masters, {CHUNK_SERVERS} chunk servers here"
+            yield f"a throw-away cluster on this machine: {MASTERS} masters, {CHUNK_SERVERS} chunk servers"
         else:
             yield f"cluster {wishes.config.name!r} of {wishes.config.source}"
             yield from (f"  {node.name}: {node.where}" for node in self.nodes)
         kinds = ", ".join(sorted({str(fault.kind) for fault in self.faults})) or "none"
         yield f"{count_text(len(self.faults), 'fault')} in {wishes.duration_s:g} s, seed {self.seed}: {kinds}"
         yield (
-            f"at any moment at most one master and {count_text(wishes.servers_max, 'chunk server')} are away, each for"
-            f" {wishes.outage_s[0]:g} to {wishes.outage_s[1]:g} s; users' files are not touched"
+            f"at most one master and {count_text(wishes.servers_max, 'chunk server')} are down at a time, each for"
+            f" {wishes.outage_s[0]:g} to {wishes.outage_s[1]:g} s; existing files are not modified"
         )
 
     def lines(self) -> Iterator[str]:
@@ -114,47 +114,49 @@ class Planned:
 # --- planning
 
 
-def plan(wishes: Wishes) -> Planned:
-    """Return what a run would do and why it would be refused now. Nothing is touched."""
+def plan(wishes: Wishes) -> Plan:
+    """Return the plan of a run, including any reasons to refuse it. Does not modify the cluster."""
     seed = secrets.randbelow(SEED_MAX) if wishes.seed is None else wishes.seed
     if wishes.config is None:
         return _plan_throw_away(wishes, seed)
-    nodes = _reach(wishes, wishes.config)
-    kinds = [  # that some daemon can be given; any master may lead one day
+    nodes = _find_nodes(wishes, wishes.config)
+    kinds = [  # those that some daemon supports; any master may become the leader
         kind
-        for kind in wishes.kinds or GENTLE
-        if any(node.is_master is kind.victim.is_master and kind.action in node.ways for node in nodes)
+        for kind in wishes.kinds or NON_DESTRUCTIVE
+        if any(node.is_master is kind.target.is_master and kind.action in node.injectors for node in nodes)
     ]
     faults = plan_faults(seed, wishes.duration_s, kinds, wishes.outage_s, wishes.servers_max)
-    view, weakest = _look(wishes.config, kinds)
-    found = refusals(view, kinds, wishes.servers_max, weakest)
-    harsh = [str(kind) for kind in wishes.kinds if kind in HARSH]
-    if harsh:
-        found.append(f"{', '.join(harsh)} would destroy what users have stored; that is for --throw-away only")
+    view, least_replicated = _inspect(wishes.config, kinds)
+    found = refusals(view, kinds, wishes.servers_max, least_replicated)
+    destructive = [str(kind) for kind in wishes.kinds if kind in DESTRUCTIVE]
+    if destructive:
+        found.append(f"{', '.join(destructive)} could destroy stored data; use --throw-away")
     if not nodes:
-        found.append("no daemon can be reached: none of `dfs up` runs here; use --pid, --systemd or --stop-command")
+        found.append("found no running daemon of `dfs up` on this machine; use --pid, --systemd or --stop-command")
     elif not faults:
-        found.append("no fault fits: give more time with --for, other kinds, or other ways to reach daemons")
-    found += _left_behind(wishes.config)
+        found.append("the plan has no faults; increase --for, or select other faults or daemons")
+    found += _conflicting_runs(wishes.config)
     steps = tuple(step for fault in faults for step in _steps(fault, nodes, view.leader))
-    return Planned(wishes, seed, faults, tuple(nodes), steps, tuple(found))
+    return Plan(wishes, seed, faults, tuple(nodes), steps, tuple(found))
 
 
-def _plan_throw_away(wishes: Wishes, seed: int) -> Planned:
-    """Its daemons do not exist yet, so the steps name roles."""
-    possible = [kind for kind in (*GENTLE, *HARSH) if kind.action is not Action.FILL or _may_mount()]
+def _plan_throw_away(wishes: Wishes, seed: int) -> Plan:
+    """Plan a run on a throw-away cluster. Its daemons do not exist yet, so the steps name roles instead."""
+    possible = [kind for kind in (*NON_DESTRUCTIVE, *DESTRUCTIVE) if kind.action is not Action.FILL or _may_mount()]
     kinds = [kind for kind in possible if not wishes.kinds or kind in wishes.kinds]
     faults = plan_faults(seed, wishes.duration_s, kinds, wishes.outage_s, wishes.servers_max)
-    found = [] if faults else ["no fault fits: give more time with --for, or other kinds"]
-    found += [f"{kind} cannot be done here: it needs mounts" for kind in wishes.kinds if kind not in possible]
+    found = [] if faults else ["the plan has no faults; increase --for, or select other faults"]
+    found += [f"{kind} requires permission to mount a tmpfs" for kind in wishes.kinds if kind not in possible]
     if wishes.servers_max > REPLICATION - 1:
-        found.append(f"with replication {REPLICATION} fewer chunk servers may be away at once")
-    steps = tuple(_step(fault, count_text(fault.count, fault.kind.victim.value), "chosen then") for fault in faults)
-    return Planned(wishes, seed, faults, (), steps, tuple(found))
+        found.append(f"with replication {REPLICATION}, --servers-down must be at most {REPLICATION - 1}")
+    steps = tuple(
+        _step(fault, count_text(fault.count, fault.kind.target.value), "selected during the run") for fault in faults
+    )
+    return Plan(wishes, seed, faults, (), steps, tuple(found))
 
 
-def _reach(wishes: Wishes, config: ClusterConfig) -> list[Node]:
-    """Return the daemons that can be broken, each reached in one way: the most explicit one."""
+def _find_nodes(wishes: Wishes, config: ClusterConfig) -> list[Node]:
+    """Return the controllable daemons. In order of precedence: --pid, commands, --systemd, `dfs up` pid files."""
     found = {node.name: node for node in local_nodes(config)}
     if wishes.has_systemd:
         found |= {node.name: node for node in systemd_nodes(config)}
@@ -165,28 +167,28 @@ def _reach(wishes: Wishes, config: ClusterConfig) -> list[Node]:
     found |= {name: process_node(config, name, pid) for name, pid in wishes.pids}
     unknown = [name for name in wishes.names if name not in found]
     if unknown:
-        raise InvalidArgument(f"{unknown[0]} cannot be reached; it is none of {', '.join(found) or 'nobody'}")
+        raise InvalidArgument(f"cannot control {unknown[0]}; controllable daemons: {', '.join(found) or 'none'}")
     return [node for name, node in sorted(found.items()) if not wishes.names or name in wishes.names]
 
 
-def _look(config: ClusterConfig, kinds: Sequence[FaultKind]) -> tuple[ClusterView, Weakest]:
-    """Ask the cluster, and walk over its files where chunk servers are to be broken."""
-    with contextlib.closing(Watch(config)) as watch:
-        view, deadline = watch.view, Deadline.after(LOOK_S)
-        while troubles(view) and not deadline.has_passed:  # a heartbeat that is late is none yet
-            time.sleep(LOOK_S / 10)
-            view = watch.look()
-    if not view.leader or not any(not kind.victim.is_master for kind in kinds):
-        return view, Weakest()
+def _inspect(config: ClusterConfig, kinds: Sequence[FaultKind]) -> tuple[ClusterView, LeastReplicated]:
+    """Query the cluster's health and, if chunk server faults are planned, find its least replicated file."""
+    with contextlib.closing(Monitor(config)) as monitor:
+        view, deadline = monitor.view, Deadline.after(HEALTH_WAIT_S)
+        while health_problems(view) and not deadline.has_passed:  # tolerate a late heartbeat
+            time.sleep(HEALTH_WAIT_S / 10)
+            view = monitor.look()
+    if not view.leader or not any(not kind.target.is_master for kind in kinds):
+        return view, LeastReplicated()
     with DfsClient(ClusterAccess.from_config(config), timeout_s=config.client_timeout_s) as client:
-        return view, find_weakest(client)
+        return view, find_least_replicated(client)
 
 
 def _steps(fault: Fault, nodes: Sequence[Node], leader: str) -> list[dict[str, Any]]:
-    ways = {node.name: node.ways for node in nodes}
+    injectors = {node.name: node.injectors for node in nodes}
     targets = fault.pick(candidates(nodes, fault, leader))
-    return [_step(fault, name, ways[name][fault.kind.action].words) for name in targets] or [
-        _step(fault, "nobody now", "left out unless one fits")
+    return [_step(fault, name, injectors[name][fault.kind.action].description) for name in targets] or [
+        _step(fault, "no target", "skipped unless a daemon matches by then")
     ]
 
 
@@ -195,57 +197,59 @@ def _step(fault: Fault, targets: str, action: str) -> dict[str, Any]:
     return {**times, "fault": str(fault.kind), "targets": targets, "action": action}
 
 
-def _left_behind(config: ClusterConfig, run_id: str = "") -> list[str]:
-    """Return the words about other runs on the same cluster that are alive or died without undoing."""
+def _conflicting_runs(config: ClusterConfig, run_id: str = "") -> list[str]:
+    """Describe other runs on the same cluster that are still active or that died with pending undo steps."""
     found = []
     addresses = tuple(master.address for master in config.masters)
-    for one in unfinished(state_folder()):
+    for one in unfinished(state_directory()):
         if (one.head.cluster, one.head.masters) != (config.name, addresses) or one.head.run_id == run_id:
             continue
         if one.is_alive:
-            found.append(f"the run {one.head.run_id} is at work on this cluster")
+            found.append(f"run {one.head.run_id} is still active on this cluster")
         else:
             left = count_text(len(one.steps), "step")
-            found.append(f"the run {one.head.run_id} is over and left {left} to undo: `dfs chaos undo`")
+            found.append(f"run {one.head.run_id} ended with {left} left to undo; run `dfs chaos undo`")
     return found
 
 
 # --- running
 
 
-def run(wishes: Wishes, planned: Planned, folder: Path | None, say: Callable[[str], None]) -> tuple[Report, Path]:
-    """Break the cluster as planned, heal it, judge it, and write the report; return it and where it is."""
+def run(wishes: Wishes, planned: Plan, directory: Path | None, say: Callable[[str], None]) -> tuple[Report, Path]:
+    """Execute the plan, undo all faults, check the history, and return the report and its directory."""
     begun_ms = SYSTEM_CLOCK.wall_ms()
     run_id = f"{time.strftime('%Y%m%d-%H%M%S', time.localtime(begun_ms / 1000))}-{secrets.token_hex(2)}"
     config = wishes.config or _throw_away_config()
     head = Head(run_id, config.name, tuple(m.address for m in config.masters), str(config.source), begun_ms)
     try:
-        journal = Journal.begin(state_folder(), head)
+        journal = Journal.begin(state_directory(), head)
     except BaseException:
         if wishes.config is None:
             shutil.rmtree(config.source.parent, ignore_errors=True)
         raise
     try:
-        if found := _left_behind(config, run_id):
+        if found := _conflicting_runs(config, run_id):
             raise Conflict("; ".join(found))
-        about = About(run_id, config.name, wishes.config is None, planned.seed, begun_ms, __version__, _again(planned))
+        about = About(
+            run_id, config.name, wishes.config is None, planned.seed, begun_ms, __version__, _repeat_command(planned)
+        )
         ended = signal.getsignal(signal.SIGTERM)
-        # A terminal that goes away ends the run as SIGTERM does, through what undoes it: not at once.
+        # Handle SIGHUP like SIGTERM, so that closing the terminal still undoes the faults.
         with handled(ended if callable(ended) else signal.SIG_DFL, [signal.SIGHUP]):
             report, story_and_calls = _break(wishes, planned, config, journal, about, say)
     finally:
-        with handled(signal.SIG_IGN):  # nothing cuts the undoing short
+        with handled(signal.SIG_IGN):  # signals must not interrupt the undo
             failures = undo_all(journal)
             journal.close()
             for words in failures:
                 say(f"NOT UNDONE: {words}; see `dfs chaos undo`")
-    folder = folder or Path(f"{REPORT_PREFIX}{run_id}")
-    write(folder, report, *story_and_calls)
-    return report, folder
+    directory = directory or Path(f"{REPORT_PREFIX}{run_id}")
+    write(directory, report, *story_and_calls)
+    return report, directory
 
 
 def _break(
-    wishes: Wishes, planned: Planned, config: ClusterConfig, journal: Journal, about: About, say: Callable[[str], None]
+    wishes: Wishes, planned: Plan, config: ClusterConfig, journal: Journal, about: About, say: Callable[[str], None]
 ) -> tuple[Report, Any]:
     nodes: Sequence[Node] = planned.nodes
     if wishes.config is None:
@@ -265,27 +269,27 @@ def _break(
     chaos = ChaosRun(nodes, planned.faults, wishes.duration_s, wishes.servers_max, journal=journal, say=say_when)
 
     def stop(number: int, _frame: FrameType | None) -> None:
-        """Let a signal that ends programs end the run in good order instead."""
+        """Stop the run gracefully on a termination signal."""
         if chaos.is_stopped:
-            say("undoing what is broken; this must not be cut short")
+            say("undoing the faults; this cannot be interrupted")
         chaos.stop(f"by {signal.Signals(number).name}")
 
-    say(f"clients begin to work in {root} of cluster {config.name!r}; Ctrl-C ends the run and undoes all")
-    with Watch(config) as watch, Clients(make_client, root, planned.seed, wishes.duration_s, Load()) as clients:
+    say(f"starting clients in {root} on cluster {config.name!r}; Ctrl-C stops the run and undoes all faults")
+    with Monitor(config) as monitor, Clients(make_client, root, planned.seed, wishes.duration_s, Load()) as clients:
         with handled(stop):
-            story = chaos.perform(clients, watch)
-        say("looking at everything once more")
+            story = chaos.perform(clients, monitor)
+        say("verifying the final state")
         return conclude(about, clients, story), (story, clients.history.timed)
 
 
 def _throw_away_config() -> ClusterConfig:
-    """Write the cluster.ini of a throw-away cluster, on free ports and in a folder of its own, and load it."""
+    """Write and load the cluster.ini of a throw-away cluster, with free ports and in a new temporary directory."""
     path = Path(tempfile.mkdtemp(prefix=REPORT_PREFIX)) / "cluster.ini"
     settings = {
         "name": "throw-away",
         "chunk_size": f"{CHUNK_SIZE} B",
         "replication": str(REPLICATION),
-        "dead_after": "5 s",  # the machine may be busy, and a server that is called dead ends a run
+        "dead_after": "5 s",  # generous for a busy machine, since a server that is declared dead aborts the run
         "repair_after": "10 s",
     }
     path.write_text(cluster_ini(MASTERS, CHUNK_SERVERS, 1, settings), encoding="utf-8")
@@ -293,10 +297,10 @@ def _throw_away_config() -> ClusterConfig:
 
 
 def _start_throw_away(config: ClusterConfig, journal: Journal, *, with_disks: bool) -> dict[str, Path]:
-    """Start it; return the small disks. What removes it again is in the journal before anything of it runs."""
-    folder, local = config.source.parent, LocalCluster(config)
-    disks = {name: folder / name for name in local.names} if with_disks else {}
-    journal.add(RemoveCluster(str(folder), str(config.source), tuple(map(str, disks.values()))))
+    """Journal the removal of a throw-away cluster, then start it. Return the mount point of each node's tmpfs."""
+    directory, local = config.source.parent, LocalCluster(config)
+    disks = {name: directory / name for name in local.names} if with_disks else {}
+    journal.add(RemoveCluster(str(directory), str(config.source), tuple(map(str, disks.values()))))
     for disk in disks.values():
         disk.mkdir(parents=True, exist_ok=True)
         _mount(disk)
@@ -304,31 +308,31 @@ def _start_throw_away(config: ClusterConfig, journal: Journal, *, with_disks: bo
     return disks
 
 
-def _mount(folder: Path) -> None:
-    run_words(("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE_MIB}m,mode=700", "dfs-chaos", str(folder)))
+def _mount(directory: Path) -> None:
+    run_words(("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE_MIB}m,mode=700", "dfs-chaos", str(directory)))
 
 
 def _may_mount() -> bool:
-    """Whether this process may mount file systems: that needs root and Linux."""
-    with tempfile.TemporaryDirectory(prefix="dfs-probe-") as folder:
+    """Return whether this process may mount a tmpfs, which requires root."""
+    with tempfile.TemporaryDirectory(prefix="dfs-probe-") as directory:
         try:
-            _mount(Path(folder))
-            run_words(("umount", "--lazy", folder))
+            _mount(Path(directory))
+            run_words(("umount", "--lazy", directory))
         except DfsError:
             return False
         return True
 
 
 def conclude(about: About, clients: Clients, story: Story, excuses: Collection[str] = ()) -> Report:
-    """Look at everything once more when a run is over, and judge it. `excuses`: as for `judge`."""
+    """Read the final state, check the history, and build the report. For `excuses`, see `judge`."""
     if clients.crash is not None:
         raise clients.crash
-    log, unusable = clients.last_look()
+    log, unusable = clients.final_read()
     verdict = judge(clients.history, clients.acknowledged, log, unusable, story, clients.copies, excuses)
     return assemble(about, verdict, story, clients.history.timed)
 
 
-def _again(planned: Planned) -> str:
+def _repeat_command(planned: Plan) -> str:
     """Return the command that repeats a plan."""
     wishes = planned.wishes
     words = ["dfs", "chaos", "run", "--seed", str(planned.seed), "--for", f"{wishes.duration_s:g}s"]
@@ -348,8 +352,8 @@ def _again(planned: Planned) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Undone:
-    """What became of one run's journal."""
+class UndoResult:
+    """The result of processing one run's undo journal."""
 
     run_id: str
     undone: Sequence[str] = ()
@@ -358,24 +362,24 @@ class Undone:
 
     def lines(self, *, is_list: bool) -> Iterator[str]:
         if self.is_alive:
-            yield f"run {self.run_id} is at work; it undoes all by itself: end it with Ctrl-C"
+            yield f"run {self.run_id} is still active; Ctrl-C stops it and undoes its faults"
             return
-        yield f"run {self.run_id} is over{':' if self.undone or self.failed else '; nothing was left to undo'}"
+        yield f"run {self.run_id} has ended{':' if self.undone or self.failed else '; nothing was left to undo'}"
         yield from (f"  {'to undo' if is_list else 'undone'}  {words}" for words in self.undone)
         yield from (f"  FAILED  {words}" for words in self.failed)
 
 
-def undo_unfinished(*, is_list: bool = False) -> list[Undone]:
-    """Undo what dead runs of this user left, or only list it."""
+def undo_unfinished(*, is_list: bool = False) -> list[UndoResult]:
+    """Execute the pending undo steps of this user's dead runs, or only list them if `is_list`."""
     damaged: dict[Path, str] = {}
-    readable = unfinished(state_folder(), damaged)
-    found = [Undone(path.stem, failed=[words]) for path, words in damaged.items()]
+    readable = unfinished(state_directory(), damaged)
+    found = [UndoResult(path.stem, failed=[words]) for path, words in damaged.items()]
     for one in readable:
         steps = [str(step) for step in reversed(one.steps)]
         if one.is_alive:
-            found.append(Undone(one.head.run_id, is_alive=True))
+            found.append(UndoResult(one.head.run_id, is_alive=True))
         elif is_list:
-            found.append(Undone(one.head.run_id, steps))
+            found.append(UndoResult(one.head.run_id, steps))
         else:
             journal = Journal.resume(one.path)
             with handled(signal.SIG_IGN):
@@ -384,5 +388,5 @@ def undo_unfinished(*, is_list: bool = False) -> list[Undone]:
                 left = {number for number, _ in journal.steps}
                 journal.close()
             done = [str(step) for number, step in before if number not in left]
-            found.append(Undone(one.head.run_id, done, failed))
+            found.append(UndoResult(one.head.run_id, done, failed))
     return found

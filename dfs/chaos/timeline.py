@@ -1,6 +1,6 @@
-"""The timeline of a run and its picture: throughput and latency, the faults as shaded spans, and the gaps marked.
+"""Compute the throughput and latency of a chaos run over time, and render them as an SVG chart with faults and stalls.
 
-No library draws it: an SVG of lines, boxes and words is text, and it opens in every browser.
+The SVG is generated as text, so no plotting library is needed.
 """
 
 from __future__ import annotations
@@ -12,42 +12,42 @@ from itertools import groupby
 from xml.sax.saxutils import escape, quoteattr
 
 from dfs.chaos.records import TimedCall
-from dfs.chaos.verdict import Gap, Moment, Story, at_share
+from dfs.chaos.verdict import ExecutedFault, Gap, Story, quantile
 
-SLOTS_MAX = 240  # points of a line: more than a picture can show
+SLOTS_MAX = 240  # points per curve; more would not be visible
 SLOT_S_MIN = 0.25
 WIDTH_MIN, WIDTH_MAX, LEFT, RIGHT = 1280, 6400, 74, 24
-SECOND_WIDTH = 10  # of a long run: names of faults need room
+SECOND_WIDTH = 10  # pixels per second in a long run, to leave room for fault labels
 TOP = 86  # title and legend
-LANE = 20  # one row of fault names
+LANE = 20  # height of one row of fault labels
 PANEL = 210
 SPACE = 46
 CURVES = {"reads": "#1f77b4", "changes": "#d4711a", "appends": "#2c8c3c"}
 MEDIAN, SLOW = "#555555", "#b0286a"
 FAULTS = {"kill": "#d62728", "pause": "#7b52ab", "restart": "#3a7ca5", "wipe": "#8c4a2f", "fill": "#b8860b"}
-LETTER = 6.2  # width of a letter of 11 px, roughly
+LETTER = 6.2  # approximate character width at 11 px
 LATENCY_MIN_S = 0.001
 STEPS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600)
 
 
-# --- the figures
+# --- time series
 
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """Lists have one value per slot of `slot_s` seconds; a latency is `None` where no call ended."""
+    """Time series with one value per slot of `slot_s` seconds. A latency is None if no call completed in the slot."""
 
     duration_s: float
     slot_s: float
     rates: dict[str, list[float]]  # successful calls per second, by `CURVES`
     median_s: list[float | None]
     slow_s: list[float | None]  # the 99th percentile
-    moments: tuple[Moment, ...]
+    moments: tuple[ExecutedFault, ...]
     gaps: tuple[Gap, ...]
 
 
-def draw_up(calls: Sequence[TimedCall], story: Story, gaps: Sequence[Gap]) -> Timeline:
-    """Count the successful calls of a run by the moments of their ends."""
+def build_timeline(calls: Sequence[TimedCall], story: Story, gaps: Sequence[Gap]) -> Timeline:
+    """Build the time series from the successful calls, bucketed by completion time."""
     duration_s = max(story.ended_s - story.began_s, SLOT_S_MIN)
     slot_s = max(SLOT_S_MIN, duration_s / SLOTS_MAX)
     count = max(1, int(duration_s / slot_s))
@@ -66,18 +66,18 @@ def draw_up(calls: Sequence[TimedCall], story: Story, gaps: Sequence[Gap]) -> Ti
         duration_s,
         slot_s,
         {curve: [value / slot_s for value in values] for curve, values in counts.items()},
-        [at_share(ended, 0.5) if ended else None for ended in latencies],
-        [at_share(ended, 0.99) if ended else None for ended in latencies],
+        [quantile(ended, 0.5) if ended else None for ended in latencies],
+        [quantile(ended, 0.99) if ended else None for ended in latencies],
         tuple(story.moments),
         tuple(gaps),
     )
 
 
-# --- the picture
+# --- chart
 
 
-class Picture:
-    """One picture; x is time, each panel has its own y."""
+class Chart:
+    """A chart with a throughput panel and a latency panel on a shared time axis."""
 
     def __init__(self, timeline: Timeline) -> None:
         self._timeline = timeline
@@ -90,16 +90,16 @@ class Picture:
         self._height = self._bottom + 62
 
     def _placed_labels(self) -> list[tuple[str, float, int]]:
-        """Return each fault's name, where it begins, and its row: no two names or spans of a row overlap."""
+        """Return the text, x position and row of each fault label, placed so that none overlap."""
         free_from: list[float] = []
         labels = []
         for moment in self._timeline.moments:
-            words = f"{moment.fault.replace('-', ' ')} {', '.join(moment.targets)}"
-            width, struck = LETTER * len(words), self._x(moment.struck_s)
+            description = f"{moment.fault.replace('-', ' ')} {', '.join(moment.targets)}"
+            width, struck = LETTER * len(description), self._x(moment.struck_s)
             x = min(struck + 4, self._width - RIGHT - width)
             lane = next((number for number, free in enumerate(free_from) if free <= min(struck, x)), len(free_from))
             free_from[lane : lane + 1] = [max(self._x(moment.whole_s), x + width) + 8]
-            labels.append((words, x, lane))
+            labels.append((description, x, lane))
         return labels
 
     def svg(self, title: str, subtitle: str) -> str:
@@ -126,16 +126,16 @@ class Picture:
     def _legend(self) -> Iterator[str]:
         x = float(LEFT)
         lines = {f"{curve} per second": colour for curve, colour in CURVES.items()}
-        for words, colour in (lines | {"median latency": MEDIAN, "p99 latency": SLOW}).items():
+        for description, colour in (lines | {"median latency": MEDIAN, "p99 latency": SLOW}).items():
             yield _line(x, 65, x + 22, 65, colour, 2)
-            yield _text(x + 28, 69, words)
-            x += 44 + LETTER * len(words)
+            yield _text(x + 28, 69, description)
+            x += 44 + LETTER * len(description)
         yield _box(x, 58, 22, 13, FAULTS["kill"], 0.22)
         yield _box(x + 22, 58, 16, 13, FAULTS["kill"], 0.08)
-        yield _text(x + 44, 69, "a fault stands, then recovery")
-        x += 60 + LETTER * len("a fault stands, then recovery")
+        yield _text(x + 44, 69, "fault active, then recovery")
+        x += 60 + LETTER * len("fault active, then recovery")
         yield _box(x, 61, 22, 7, "#111111", 0.85)
-        yield _text(x + 28, 69, "no change succeeded")
+        yield _text(x + 28, 69, "writes stalled")
 
     def _times(self) -> Iterator[str]:
         step_s = next((step for step in STEPS_S if self._timeline.duration_s / step <= 14), 1800)
@@ -144,10 +144,10 @@ class Picture:
             yield _line(x, self._bottom, x, self._bottom + 5, "#333333", 1)
             yield _text(x, self._bottom + 18, f"{number * step_s:g} s", anchor="middle")
         middle = (LEFT + self._width - RIGHT) / 2
-        yield _text(middle, self._bottom + 38, "seconds since the begin of the run", anchor="middle")
+        yield _text(middle, self._bottom + 38, "seconds since the start of the run", anchor="middle")
 
     def _faults(self) -> Iterator[str]:
-        for moment, (words, x, lane) in zip(self._timeline.moments, self._labels, strict=True):
+        for moment, (description, x, lane) in zip(self._timeline.moments, self._labels, strict=True):
             colour = FAULTS.get(moment.fault.partition("-")[0], "#444444")
             struck, lifted, whole = map(self._x, (moment.struck_s, moment.lifted_s, moment.whole_s))
             for top in (self._rates_top, self._latency_top):
@@ -157,7 +157,7 @@ class Picture:
             yield _box(struck, y + 1, max(lifted - struck, 3), LANE - 3, colour, 0.35)
             yield _box(lifted, y + 1, max(whole - lifted, 1), LANE - 3, colour, 0.14)
             yield _line(struck, y + LANE - 2, struck, self._rates_top, colour, 0.7, "2,3")
-            yield _text(x, y + LANE - 6, words, weight="bold")
+            yield _text(x, y + LANE - 6, description, weight="bold")
 
     def _gaps(self) -> Iterator[str]:
         y = self._rates_top + PANEL - 7
@@ -177,31 +177,31 @@ class Picture:
             yield self._curve(self._rates_top, enumerate(value / ceiling for value in rates[curve]), colour)
 
     def _latencies(self) -> Iterator[str]:
-        """The scale is logarithmic: a pause of seconds and a call of a millisecond are in one picture."""
+        """Yield the latency panel. Its scale is logarithmic, to show both milliseconds and seconds."""
         timeline = self._timeline
         worst = max((value for value in timeline.slow_s if value is not None), default=LATENCY_MIN_S)
         decades = max(1, math.ceil(math.log10(max(worst, LATENCY_MIN_S * 1.01) / LATENCY_MIN_S)))
         ticks = {decade / decades: _time(LATENCY_MIN_S * 10**decade) for decade in range(decades + 1)}
-        yield from self._panel(self._latency_top, "latency of a call", ticks)
+        yield from self._panel(self._latency_top, "call latency", ticks)
         for values, colour in ((timeline.slow_s, SLOW), (timeline.median_s, MEDIAN)):
-            # Where nothing ended the line is broken, too.
+            # Leave a gap in the curve where no call completed.
             for is_known, slots in groupby(enumerate(values), key=lambda slot: slot[1] is not None):
                 if is_known:
                     heights = ((slot, _log_share(value or 0.0, decades)) for slot, value in slots)
                     yield self._curve(self._latency_top, heights, colour)
 
     def _panel(self, top: float, title: str, ticks: Mapping[float, str]) -> Iterator[str]:
-        """Yield the frame, with a line and words at each share of its height."""
+        """Yield a panel's frame and grid. `ticks` maps fractions of the panel's height to their labels."""
         width = self._width - RIGHT - LEFT
         yield _text(LEFT, top - 8, title, colour="#333333", size=12, weight="bold")
         yield _tag("rect", x=LEFT, y=top, width=width, height=PANEL, fill="none", stroke="#333333")
-        for share, words in ticks.items():
+        for share, description in ticks.items():
             y = top + PANEL * (1 - share)
             yield _line(LEFT, y, self._width - RIGHT, y, "#dddddd", 0.8)
-            yield _text(LEFT - 8, y + 4, words, anchor="end")
+            yield _text(LEFT - 8, y + 4, description, anchor="end")
 
     def _curve(self, top: float, heights: Iterable[tuple[int, float]], colour: str) -> str:
-        """Return a line through the middles of slots, each with its share of the panel's height."""
+        """Return a curve through the given (slot, fraction of the panel's height) points."""
         points = [(self._x((slot + 0.5) * self._timeline.slot_s), top + PANEL * (1 - share)) for slot, share in heights]
         if len(points) == 1:
             return _tag("circle", cx=points[0][0], cy=points[0][1], r=1.8, fill=colour)
@@ -210,7 +210,7 @@ class Picture:
 
 
 def nice_ceiling(value: float) -> float:
-    """Return 1, 2, 4 or 8 times a power of ten, not below `value`: quarters of it are easy to read."""
+    """Round up to 1, 2, 4 or 8 times a power of ten, so that quarter ticks are round numbers."""
     if value <= 0:
         return 4.0
     power = 10.0 ** math.floor(math.log10(value))
@@ -236,18 +236,18 @@ def _box(x: float, y: float, width: float, height: float, colour: str, opacity: 
 def _text(
     x: float,
     y: float,
-    words: str,
+    description: str,
     *,
     colour: str = "#222222",
     size: int = 11,
     weight: str = "normal",
     anchor: str = "start",
 ) -> str:
-    return _tag("text", words, x=x, y=y, fill=colour, font_size=size, font_weight=weight, text_anchor=anchor)
+    return _tag("text", description, x=x, y=y, fill=colour, font_size=size, font_weight=weight, text_anchor=anchor)
 
 
 def _tag(name: str, text: str = "", **attributes: str | float) -> str:
-    """Return an element; `_` in the name of an attribute stands for `-`."""
+    """Return an SVG element. Underscores in attribute names become hyphens."""
     shown = [
         f"{key.replace('_', '-')}={quoteattr(value if isinstance(value, str) else f'{value:.6g}')}"
         for key, value in attributes.items()

@@ -1,4 +1,4 @@
-"""Judge a run against a cluster, promise by promise, from what its clients saw and what was done to it."""
+"""Check each guarantee against the client history and the injected faults of a chaos run."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from dfs.chaos.clients import BOOK, STILL_BOOK, YARD
+from dfs.chaos.clients import DIRECTORY_MODEL, FILE_MODEL, STATIC_FILE
 from dfs.chaos.linearizability import check, split
 from dfs.chaos.records import Acknowledged, Copied, History, check_copies, check_exactly_once, check_order
 from dfs.formatting import count_text
 
-GAP_S = 1.0  # without any successful change for so long is a gap worth a mark: clients change things all the time
+GAP_S = 1.0  # clients write continuously, so this long without a successful write is reported as a stall
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
-    """A fault as it was: seconds since the begin of the run. `whole_s`: when all was well again."""
+class ExecutedFault:
+    """An executed fault: when it was injected, undone and recovered from, in seconds since the start of the run."""
 
     fault: str
     targets: tuple[str, ...]
@@ -29,17 +29,17 @@ class Moment:
     def __str__(self) -> str:
         return f"{self.fault} {', '.join(self.targets)}"
 
-    def touches(self, begin_s: float, end_s: float) -> bool:
-        """Whether it stood or was being recovered from between these seconds."""
+    def overlaps(self, begin_s: float, end_s: float) -> bool:
+        """Return whether the fault or the recovery from it overlaps this interval."""
         return self.struck_s < end_s and begin_s < self.whole_s
 
 
 @dataclass(slots=True)
 class Story:
-    """What happened. `stopped`: why the run ended early, "" when it did not; `left`: what could not be undone."""
+    """What a run did. `stopped` is the reason if it ended early; `left` describes what could not be undone."""
 
     began_s: float
-    moments: list[Moment] = field(default_factory=list)
+    moments: list[ExecutedFault] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)
     stopped: str = ""
     ended_s: float = 0.0
@@ -47,7 +47,7 @@ class Story:
 
 
 class Outcome(enum.Enum):
-    """The verdict; its value is the exit code."""
+    """The overall result of a run. The value is the exit code."""
 
     CLEAN = 0
     BROKEN = 1
@@ -55,8 +55,8 @@ class Outcome(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Promise:
-    """One promise: what was checked, how often, and in which ways it did not hold."""
+class Guarantee:
+    """The result for one guarantee: how much was `checked`, and the violations found (`broken`)."""
 
     name: str
     checked: str
@@ -65,7 +65,7 @@ class Promise:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """No change succeeded between these seconds of the run. `faults`: what stood or was being recovered from."""
+    """An interval without a successful write, in seconds since the start. `faults` lists the overlapping faults."""
 
     begin_s: float
     end_s: float
@@ -78,19 +78,19 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """`doubts`: why nothing can be concluded although nothing is broken."""
+    """The results of all checks, with statistics. `doubts` lists the reasons why the run is inconclusive."""
 
-    promises: tuple[Promise, ...]
+    promises: tuple[Guarantee, ...]
     doubts: tuple[str, ...]
     calls: dict[str, int]
     faults: dict[str, int]
-    gaps: tuple[Gap, ...]  # of `GAP_S` and more
-    pauses_s: tuple[float, ...]  # between one successful change and the next, ascending
-    fault_gaps_s: dict[str, list[float]] = field(default_factory=dict)  # by fault: the longest pause of each
+    gaps: tuple[Gap, ...]  # stalls of at least `GAP_S`
+    pauses_s: tuple[float, ...]  # intervals between consecutive successful writes, ascending
+    fault_gaps_s: dict[str, list[float]] = field(default_factory=dict)  # the longest stall of each fault, by kind
 
     @property
     def outcome(self) -> Outcome:
-        if any(promise.broken for promise in self.promises):
+        if any(guarantee.broken for guarantee in self.promises):
             return Outcome.BROKEN
         return Outcome.INCONCLUSIVE if self.doubts else Outcome.CLEAN
 
@@ -104,31 +104,32 @@ def judge(
     copies: Sequence[Copied] = (),
     excuses: Collection[str] = (),
 ) -> Verdict:
-    """`log`: what the appenders' file holds at the end; `unusable`: what failed in the last look.
+    """Check all guarantees.
 
-    `excuses`: faults that take the quorum of the masters; reads may fail meanwhile.
+    `log` is the final content of the appenders' file, and `unusable` lists the failures of the final read. `excuses`
+    names the kinds of faults during which reads may fail because the masters have no quorum.
     """
     faults = Counter(moment.fault for moment in story.moments)
     began_s, ended_s = story.began_s, story.ended_s
     changes = sorted(end_s - began_s for _, end_s in history.changed_s if began_s < end_s < ended_s)
     pauses = list(pairwise([0.0, *changes, ended_s - began_s]))
     doubts = [f"the run was stopped: {story.stopped}"] if story.stopped else []
-    doubts += [f"not undone: {words}" for words in story.left]
+    doubts += [f"not undone: {description}" for description in story.left]
     if not story.moments:
         doubts.append("no fault was injected")
     return Verdict(
         (
-            _ordered(history, "names are linearizable", is_book=False),
-            _ordered(history, "contents are whole and linearizable", is_book=True),
+            _linearizable(history, "names are linearizable", is_file=False),
+            _linearizable(history, "contents are whole and linearizable", is_file=True),
             _appends(history, acknowledged, log, copies),
-            _kept(history, unusable),
+            _durable(history, unusable),
             _reads(history, story, excuses),
         ),
         tuple(doubts),
         dict(sorted(history.counts.items())),
         dict(sorted(faults.items())),
         tuple(
-            Gap(begin_s, end_s, tuple(str(moment) for moment in story.moments if moment.touches(begin_s, end_s)))
+            Gap(begin_s, end_s, tuple(str(moment) for moment in story.moments if moment.overlaps(begin_s, end_s)))
             for begin_s, end_s in pauses
             if end_s - begin_s >= GAP_S
         ),
@@ -137,23 +138,26 @@ def judge(
     )
 
 
-# --- promises
+# --- guarantees
 
 
-def _ordered(history: History, name: str, *, is_book: bool) -> Promise:
-    """Every object's calls have an order that explains all answers; a half or mixed content has edition -1: none."""
-    objects = {key: calls for key, calls in split(history.calls).items() if ("book" in str(key)) == is_book}
+def _linearizable(history: History, name: str, *, is_file: bool) -> Guarantee:
+    """Check each file or each directory for linearizability. Corrupt content reads as generation -1, which fails."""
+    objects = {key: calls for key, calls in split(history.calls).items() if ("file" in str(key)) == is_file}
     broken = []
     for key, calls in sorted(objects.items(), key=lambda item: str(item[0])):
-        found = check(calls, BOOK if is_book else YARD)
+        found = check(calls, FILE_MODEL if is_file else DIRECTORY_MODEL)
         if not found.is_linearizable:
             broken.append(f"{key}: {found.story}")
     checked = count_text(sum(map(len, objects.values())), "call")
-    return Promise(name, f"{checked} on {count_text(len(objects), 'object')}", tuple(broken))
+    return Guarantee(name, f"{checked} on {count_text(len(objects), 'object')}", tuple(broken))
 
 
-def _appends(history: History, acknowledged: Sequence[Acknowledged], log: bytes, copies: Sequence[Copied]) -> Promise:
-    name, told = "each acknowledged append is there exactly once", count_text(len(acknowledged), "acknowledged record")
+def _appends(history: History, acknowledged: Sequence[Acknowledged], log: bytes, copies: Sequence[Copied]) -> Guarantee:
+    name, summary = (
+        "each acknowledged append is there exactly once",
+        count_text(len(acknowledged), "acknowledged record"),
+    )
     try:
         found = check_exactly_once(log, acknowledged)
         check_copies(log, copies)
@@ -163,50 +167,50 @@ def _appends(history: History, acknowledged: Sequence[Acknowledged], log: bytes,
             if call.name == "append" and call.outcome == "done"
         )
     except AssertionError as error:
-        return Promise(name, told, (str(error),))
-    return Promise(name, f"{told} of {len(found)} in the file, read {count_text(len(copies), 'time')}")
+        return Guarantee(name, summary, (str(error),))
+    return Guarantee(name, f"{summary} of {len(found)} in the file, read {count_text(len(copies), 'time')}")
 
 
-def _kept(history: History, unusable: Sequence[str]) -> Promise:
-    """Files that nobody writes again are what was acknowledged; and all can be used at the end."""
+def _durable(history: History, unusable: Sequence[str]) -> Guarantee:
+    """Check that static files keep their acknowledged content and that every object is readable at the end."""
     stored: dict[object, object] = {}
     broken, checked = [*unusable], 0
     for call in history.timed:
-        if STILL_BOOK not in str(call.key) or call.outcome != "done":
+        if STATIC_FILE not in str(call.key) or call.outcome != "done":
             continue
         if call.name == "put":
             stored[call.key] = call.argument
         else:
             checked += 1
             if call.result != stored.get(call.key):
-                broken.append(f"{call.key} was stored as edition {stored.get(call.key)} and read as {call.result}")
+                broken.append(f"{call.key} was written as generation {stored.get(call.key)} but read as {call.result}")
     read = f"{count_text(len(stored), 'file')}, read {count_text(checked, 'time')}"
-    return Promise("nothing acknowledged is lost", read, tuple(broken))
+    return Guarantee("nothing acknowledged is lost", read, tuple(broken))
 
 
-def _reads(history: History, story: Story, excuses: Collection[str]) -> Promise:
+def _reads(history: History, story: Story, excuses: Collection[str]) -> Guarantee:
     count = sum(call.is_read for call in history.timed)
     excused = [moment for moment in story.moments if moment.fault in excuses]
     failed = tuple(
-        words
-        for begun_s, ended_s, words in history.failed_reads
+        description
+        for begun_s, ended_s, description in history.failed_reads
         if not any(m.struck_s <= ended_s - story.began_s and begun_s - story.began_s <= m.whole_s for m in excused)
     )
-    return Promise("every read is answered", count_text(count, "read"), failed)
+    return Guarantee("every read is answered", count_text(count, "read"), failed)
 
 
-# --- pauses
+# --- write stalls
 
 
-def _by_fault(pauses: Sequence[tuple[float, float]], moments: Sequence[Moment]) -> dict[str, list[float]]:
-    """Return the longest pause that touches each fault's time, by kind."""
+def _by_fault(pauses: Sequence[tuple[float, float]], moments: Sequence[ExecutedFault]) -> dict[str, list[float]]:
+    """Return the longest write stall that overlaps each fault, grouped by kind."""
     found: dict[str, list[float]] = {}
     for moment in moments:
-        touching = [end_s - begin_s for begin_s, end_s in pauses if moment.touches(begin_s, end_s)]
+        touching = [end_s - begin_s for begin_s, end_s in pauses if moment.overlaps(begin_s, end_s)]
         found.setdefault(moment.fault, []).append(max(touching, default=0.0))
     return {kind: sorted(lengths) for kind, lengths in sorted(found.items())}
 
 
-def at_share(ordered: Sequence[float], share: float) -> float:
-    """Return the value below which this share of the ascending values lies; 0.0 of none."""
+def quantile(ordered: Sequence[float], share: float) -> float:
+    """Return the `share` quantile (0 to 1) of sorted values, or 0.0 if there are none."""
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else 0.0

@@ -1,4 +1,4 @@
-"""Does a head that appenders still reach, but masters do not, ever make a second history? Real links, really cut."""
+"""A chain head that is partitioned from the masters, but not from appenders, does not cause a split brain."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 pytestmark = [
     pytest.mark.timeout(240),
-    pytest.mark.skipif(not is_permitted(), reason="cutting links needs root and network namespaces"),
+    pytest.mark.skipif(not is_permitted(), reason="network partitions require root and network namespaces"),
 ]
 MASTERS, SERVERS = ("m1", "m2", "m3"), ("c1", "c2", "c3", "c4")
 PATH = "/log"
 
 
 class Writer:
-    """Appends record after record until it is told to stop, and notes what it was told."""
+    """A thread that appends records until stopped and collects the acknowledgements."""
 
     def __init__(self, client: DfsClient, number: int) -> None:
-        self.told: list[Acknowledged] = []
+        self.acknowledged_records: list[Acknowledged] = []
         self.failure: Exception | None = None
         self._client, self._number = client, number
         self._stop = threading.Event()
@@ -36,10 +36,10 @@ class Writer:
         try:
             with self._client.appender(PATH) as appender:
                 while not self._stop.is_set():
-                    sequence = len(self.told) + 1
+                    sequence = len(self.acknowledged_records) + 1
                     offset = appender.append(make_record(self._number, sequence, 200)).result(120)
-                    self.told.append(Acknowledged(self._number, sequence, offset))
-        except Exception as error:  # noqa: BLE001 - a thread root; `end` raises it
+                    self.acknowledged_records.append(Acknowledged(self._number, sequence, offset))
+        except Exception as error:  # noqa: BLE001 - re-raised by `end`
             self.failure = error
 
     def end(self) -> list[Acknowledged]:
@@ -47,14 +47,14 @@ class Writer:
         self._thread.join()
         if self.failure is not None:
             raise self.failure
-        return self.told
+        return self.acknowledged_records
 
 
 def head_of_tail(client: DfsClient, other_than: bytes = b"") -> tuple[str, bytes]:
-    """Return the server that orders the open tail, and its handle; wait for one that is not `other_than`."""
+    """Wait for an open tail whose handle is not `other_than`; return its chain head and its handle."""
     found: list[tuple[str, bytes]] = []
 
-    def is_open() -> bool:  # between a seal and the next record there is none
+    def is_open() -> bool:  # no tail is open between a seal and the next append
         reply = client._ask(Locate(PATH), LocateReply)
         found[:] = [(reply.servers[tail.chain[0]].name, tail.handle) for tail in reply.tail]
         return bool(found) and found[0][1] != other_than
@@ -63,7 +63,7 @@ def head_of_tail(client: DfsClient, other_than: bytes = b"") -> tuple[str, bytes
     return found[0]
 
 
-def test_a_head_cut_off_from_all_masters_makes_no_second_history(tmp_path: Path) -> None:
+def test_partitioned_chain_head_causes_no_split_brain(tmp_path: Path) -> None:
     names = (*MASTERS, *SERVERS)
     with (
         Namespaces(names) as network,
@@ -76,19 +76,21 @@ def test_a_head_cut_off_from_all_masters_makes_no_second_history(tmp_path: Path)
         cluster.client(timeout_s=60) as other,
     ):
         writers = [Writer(client, 1), Writer(other, 2)]
-        wait_until(lambda: all(len(writer.told) > 20 for writer in writers), 60, "both append")
+        wait_until(lambda: all(len(writer.acknowledged_records) > 20 for writer in writers), 60, "both append")
         head, handle = head_of_tail(client)
         for master in MASTERS:
             network.cut(master, head)
             network.cut(head, master)
         head_of_tail(client, other_than=handle)
-        done = [len(writer.told) for writer in writers]
+        done = [len(writer.acknowledged_records) for writer in writers]
         wait_until(
-            lambda: all(len(writer.told) > before + 20 for writer, before in zip(writers, done, strict=True)),
+            lambda: all(
+                len(writer.acknowledged_records) > before + 20 for writer, before in zip(writers, done, strict=True)
+            ),
             60,
             "both append to the next tail",
         )
         network.heal()
-        told = [one for writer in writers for one in writer.end()]
+        acknowledged_records = [one for writer in writers for one in writer.end()]
         content = b"".join(client.read(PATH))
-        assert len(check_exactly_once(content, told)) == len(told)
+        assert len(check_exactly_once(content, acknowledged_records)) == len(acknowledged_records)

@@ -1,7 +1,7 @@
-"""Does every promise hold when the leader dies in whichever phase of a call: before it is written, after it is done, …?
+"""Operations are atomic and durable when the leader is killed in any phase of a request.
 
-The phases are those of a run in which nobody dies (tests.support.chaos.phases): the leader is killed in each of them in
-turn, and each time the phase must really have been hit. What a client heard must be true afterwards.
+A run without a kill records the phases (tests.support.chaos.phases). The leader is then killed in each phase in turn,
+and the test verifies both that the phase was reached and that the client's result is correct.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ from tests.support.chaos.phases import ANSWERED, CHANGE, RECEIVED, Phases
 pytestmark = pytest.mark.timeout(300)
 MASTERS = ("m1", "m2", "m3")
 CHUNK_SIZE = 64 * 1024
-IMPATIENT_S = 0.3  # no leader is elected so soon
-PATIENT_S = 60.0
+SHORT_TIMEOUT_S = 0.3  # shorter than any election
+LONG_TIMEOUT_S = 60.0
 NOT_LOGGED = frozenset({"Allocate"})
 ENDS = (RECEIVED, ANSWERED)
 
 
 class Watched:
-    """A cluster whose masters die at the phase that is named."""
+    """A cluster whose leader can be killed at a named phase."""
 
     def __init__(self, cluster: ClusterUnderTest, phases: Phases) -> None:
         self.cluster, self._phases = cluster, phases
 
     def kill_in_every_phase(self, operation: Callable[[int], None], *calls: str) -> None:
-        """Do the operation once in peace, and again for each phase of its `calls` with the leader dying there.
+        """Run the operation once without faults, then once per phase of `calls` with the leader killed in that phase.
 
-        `operation` gets another number each time and checks for itself what must hold. All calls but `Allocate`, which
-        is not logged, must be found to have all phases of a change.
+        `operation` receives a new number each time and makes its own assertions. Every call must pass through all
+        phases of a write, except `Allocate`, which is not logged.
         """
         with self._phases.watched():
             operation(0)
@@ -55,7 +55,7 @@ class Watched:
             with self._phases.watched(phase):
                 operation(number)
             victim = self._phases.victim()
-            assert victim in MASTERS, f"no leader came to {phase!r}, but to {self._phases.seen()}"
+            assert victim in MASTERS, f"no leader reached {phase!r}; reached: {self._phases.seen()}"
             assert phase in self._phases.seen()
             self.cluster.start(victim)
 
@@ -71,12 +71,12 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
 
 @pytest.fixture
 def client(watched: Watched) -> Iterator[DfsClient]:
-    with watched.cluster.client(timeout_s=PATIENT_S) as made:
+    with watched.cluster.client(timeout_s=LONG_TIMEOUT_S) as made:
         yield made
 
 
 def call_of(phase: str) -> str:
-    """Return the call that a phase such as `Rename/2 synced` is of."""
+    """Return the request type of a phase such as `Rename/2 synced`."""
     return phase.partition(" ")[0].partition("/")[0]
 
 
@@ -85,14 +85,14 @@ def content(client: DfsClient, path: str) -> bytes:
 
 
 def test_leader_killed_in_every_phase_of_put_and_commit(watched: Watched, client: DfsClient) -> None:
-    """A file of several chunks is replaced: whoever was told that it is stored finds it, whole, and once."""
+    """After a multi-chunk file is replaced, it has the complete new content and exactly one directory entry."""
     before = os.urandom(2 * CHUNK_SIZE)
     client.put(io.BytesIO(before), "/file")
     stored = [before]
 
     def replace(_number: int) -> None:
         stored.append(os.urandom(2 * CHUNK_SIZE + 1))
-        with watched.cluster.client(timeout_s=PATIENT_S) as fresh:
+        with watched.cluster.client(timeout_s=LONG_TIMEOUT_S) as fresh:
             status = fresh.put(io.BytesIO(stored[-1]), "/file", overwrite=True)
         assert status.size == len(stored[-1])
         assert content(client, "/file") == stored[-1]
@@ -102,16 +102,16 @@ def test_leader_killed_in_every_phase_of_put_and_commit(watched: Watched, client
 
 
 def test_leader_killed_in_every_phase_of_append(watched: Watched, client: DfsClient) -> None:
-    """A tail is opened, takes records, and is sealed by a rename: each record is there once, whole and in order."""
+    """A tail is opened, appended to and sealed by a rename. Each record is stored once, intact and in order."""
 
     def append_and_seal(number: int) -> None:
         records = [b"%d-%d." % (number, sequence) * 50 for sequence in range(6)]
-        with watched.cluster.client(timeout_s=PATIENT_S) as fresh:
+        with watched.cluster.client(timeout_s=LONG_TIMEOUT_S) as fresh:
             with fresh.appender(f"/log-{number}") as appender:
-                offsets = [appender.append(record).result(PATIENT_S) for record in records[:3]]
+                offsets = [appender.append(record).result(LONG_TIMEOUT_S) for record in records[:3]]
                 fresh.rename(f"/log-{number}", f"/sealed-{number}")
             with fresh.appender(f"/sealed-{number}") as appender:
-                offsets += [appender.append(record).result(PATIENT_S) for record in records[3:]]
+                offsets += [appender.append(record).result(LONG_TIMEOUT_S) for record in records[3:]]
         assert offsets == [len(b"".join(records[:index])) for index in range(6)]
         assert content(client, f"/sealed-{number}") == b"".join(records)
         assert not client.exists(f"/log-{number}")
@@ -119,8 +119,8 @@ def test_leader_killed_in_every_phase_of_append(watched: Watched, client: DfsCli
     watched.kill_in_every_phase(append_and_seal, "OpenTail", "Rename")
 
 
-class Twice:
-    """A change by a client that gives up soon, and is sent again under the same id by whoever cares to know."""
+class Retrier:
+    """Send a write with a short timeout, then retry it with the same call ID."""
 
     def __init__(self, cluster: ClusterUnderTest) -> None:
         access = cluster.access
@@ -128,20 +128,20 @@ class Twice:
         self._masters = Masters(access.cluster, access.masters, self._pool)
 
     def call(self, make: Callable[[CallId], Mutation], reply: type[Message], look: Callable[[], None]) -> Message:
-        """Return its outcome. `look` is called while it is in doubt."""
+        """Return the final reply. `look` is called while the outcome may still be unknown."""
         message = make(CallId(new_session_id(), 1, 1))
-        self._masters.call(Stat("/"), StatReply, Deadline.after(PATIENT_S))  # a connection: the call is sent at once
+        self._masters.call(Stat("/"), StatReply, Deadline.after(LONG_TIMEOUT_S))  # connect first, so the write is sent
         first: Message | None = None
         doubt: DfsError | None = None
         try:
-            first = self._masters.call(message, reply, Deadline.after(IMPATIENT_S))
+            first = self._masters.call(message, reply, Deadline.after(SHORT_TIMEOUT_S))
         except DfsError as error:
             doubt = error
-        assert doubt is None or doubt.may_have_happened, f"it says that nothing happened: {doubt}"
+        assert doubt is None or doubt.may_have_happened, f"the error claims that the call had no effect: {doubt}"
         look()
-        outcome = self._masters.call(message, reply, Deadline.after(PATIENT_S))
-        assert first in (None, outcome), "the first outcome, and no other, is what a resent call gets"
-        assert self._masters.call(message, reply, Deadline.after(PATIENT_S)) == outcome
+        outcome = self._masters.call(message, reply, Deadline.after(LONG_TIMEOUT_S))
+        assert first in (None, outcome), "a retry returns the original reply"
+        assert self._masters.call(message, reply, Deadline.after(LONG_TIMEOUT_S)) == outcome
         return outcome
 
     def close(self) -> None:
@@ -149,14 +149,14 @@ class Twice:
 
 
 @pytest.fixture
-def twice(watched: Watched) -> Iterator[Twice]:
-    made = Twice(watched.cluster)
+def retrier(watched: Watched) -> Iterator[Retrier]:
+    made = Retrier(watched.cluster)
     yield made
     made.close()
 
 
-def test_leader_killed_in_every_phase_of_rename(watched: Watched, client: DfsClient, twice: Twice) -> None:
-    """In doubt it has happened or not, and nothing between; sent again it happens once."""
+def test_leader_killed_in_every_phase_of_rename(watched: Watched, client: DfsClient, retrier: Retrier) -> None:
+    """An interrupted rename is atomic, and a retry applies it exactly once."""
 
     def rename(number: int) -> None:
         source, target = f"/from-{number}", f"/to-{number}"
@@ -165,15 +165,15 @@ def test_leader_killed_in_every_phase_of_rename(watched: Watched, client: DfsCli
         def look() -> None:
             assert client.exists(source) != client.exists(target)
 
-        twice.call(lambda call: Rename(call, source, target), StatReply, look)
+        retrier.call(lambda call: Rename(call, source, target), StatReply, look)
         assert content(client, target) == b"%d" % number
         assert not client.exists(source)
 
     watched.kill_in_every_phase(rename, "Rename")
 
 
-def test_leader_killed_in_every_phase_of_delete(watched: Watched, client: DfsClient, twice: Twice) -> None:
-    """In doubt the file is there or in the trash; sent again it is in the trash once, and comes back whole."""
+def test_leader_killed_in_every_phase_of_delete(watched: Watched, client: DfsClient, retrier: Retrier) -> None:
+    """After an interrupted delete the file is in place or in the trash. A retry leaves one restorable trash entry."""
 
     def delete(number: int) -> None:
         path = f"/file-{number}"
@@ -185,7 +185,7 @@ def test_leader_killed_in_every_phase_of_delete(watched: Watched, client: DfsCli
         def look() -> None:
             assert len(deleted()) == (0 if client.exists(path) else 1)
 
-        twice.call(lambda call: Delete(call, path), DeleteReply, look)
+        retrier.call(lambda call: Delete(call, path), DeleteReply, look)
         assert not client.exists(path)
         assert len(deleted()) == 1
         client.undelete(path)

@@ -1,4 +1,4 @@
-"""Does every promise hold when most masters are gone, all of them, their disks, or the links between them?"""
+"""The guarantees hold when a majority of masters, all masters, their disks or the network between them fail."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from dfs.net.auth import ClusterKey
 from dfs.net.messages import MakeDirectory, Stat, StatReply
 from dfs.net.parts import CallId
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from tests.support.chaos.faults import one_after_another
+from tests.support.chaos.faults import sequential_plan
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 from tests.support.chaos.run import run_chaos
 
 pytestmark = pytest.mark.timeout(300)
 MASTERS, SERVERS = ("m1", "m2", "m3"), ("c1", "c2", "c3", "c4")
 CHUNK_SIZE = 64 * 1024
-PATIENT_S, IMPATIENT_S = 60.0, 4.0
-LATE_S = 60.0  # that a busy machine may take for the planned faults, and their recovery, in addition
+LONG_TIMEOUT_S, SHORT_TIMEOUT_S = 60.0, 4.0
+LATE_S = 60.0  # extra time for the planned faults and recovery on a busy machine
 
 
 class Writer:
-    """Puts one small file after the other until it is told to stop, and notes what it was told of each."""
+    """A thread that puts small files until stopped and records the outcome of each."""
 
     def __init__(self, cluster: ClusterUnderTest) -> None:
         self.stored: list[str] = []
@@ -47,7 +47,7 @@ class Writer:
 
     def _run(self) -> None:
         number = 0
-        with self._cluster.client(timeout_s=IMPATIENT_S) as client:
+        with self._cluster.client(timeout_s=SHORT_TIMEOUT_S) as client:
             while not self._stop.is_set():
                 number += 1
                 path = f"/written-{number}"
@@ -63,7 +63,7 @@ class Writer:
         self._thread.join()
 
     def check(self, client: DfsClient) -> None:
-        """What was stored is there; what is in doubt is there whole, or not at all; what was refused is not there."""
+        """Assert that acknowledged files exist, indeterminate ones are complete or absent, and rejected ones absent."""
         assert self.stored
         for path in self.stored:
             assert content(client, path) == path.encode()
@@ -76,20 +76,23 @@ def content(client: DfsClient, path: str) -> bytes:
     return b"".join(client.read(path))
 
 
-def test_two_masters_killed_refuse_clearly_lose_nothing_and_one_that_returns_is_enough(tmp_path: Path) -> None:
+def test_quorum_loss_rejects_requests_and_loses_no_data(tmp_path: Path) -> None:
     big = os.urandom(20 * CHUNK_SIZE)
-    with ClusterUnderTest(tmp_path, chunk_size=CHUNK_SIZE) as cluster, cluster.client(timeout_s=PATIENT_S) as client:
+    with (
+        ClusterUnderTest(tmp_path, chunk_size=CHUNK_SIZE) as cluster,
+        cluster.client(timeout_s=LONG_TIMEOUT_S) as client,
+    ):
         client.put(io.BytesIO(big), "/big")
         writer = Writer(cluster)
-        wait_until(lambda: len(writer.stored) > 10, PATIENT_S, "files are being stored")
+        wait_until(lambda: len(writer.stored) > 10, LONG_TIMEOUT_S, "files are being stored")
         pieces = client.read("/big")
         first = bytes(next(pieces))
         leader = cluster.leader()
         follower = next(name for name in MASTERS if name != leader)
         cluster.kill(leader)
         cluster.kill(follower)
-        assert first + b"".join(pieces) == big, "what was located is read on without any master"
-        with cluster.client(timeout_s=IMPATIENT_S) as impatient:
+        assert first + b"".join(pieces) == big, "a read in progress continues without the masters"
+        with cluster.client(timeout_s=SHORT_TIMEOUT_S) as impatient:
             with pytest.raises(NoQuorum, match=r"2 of (the )?3") as refusal:
                 impatient.stat("/big")
             assert not refusal.value.may_have_happened
@@ -97,19 +100,19 @@ def test_two_masters_killed_refuse_clearly_lose_nothing_and_one_that_returns_is_
                 impatient.put(io.BytesIO(b"x"), "/refused")
             assert not refusal.value.may_have_happened
         done = len(writer.stored)
-        wait_until(lambda: len(writer.refused) > 0, PATIENT_S, "the writer is refused as well")
+        wait_until(lambda: len(writer.refused) > 0, LONG_TIMEOUT_S, "the writer is refused as well")
         assert len(writer.stored) == done, "nothing is acknowledged by a minority"
         cluster.start(follower)
-        wait_until(lambda: len(writer.stored) > done + 10, PATIENT_S, "two of three masters store files again")
+        wait_until(lambda: len(writer.stored) > done + 10, LONG_TIMEOUT_S, "two of three masters store files again")
         writer.end()
         writer.check(client)
         assert not client.exists("/refused")
         assert content(client, "/big") == big
 
 
-def test_all_masters_killed_and_wiped_ones_rejoin_under_load_without_a_promise_broken(tmp_path: Path) -> None:
-    masters = one_after_another("kill-all-masters", "wipe-follower", "kill-all-masters", lasts_s=0.3, calm_s=0.7)
-    report = run_chaos(4, 8, folder=tmp_path, plan=masters, late_s=LATE_S)
+def test_killed_and_wiped_masters_rejoin_under_load(tmp_path: Path) -> None:
+    masters = sequential_plan("kill-all-masters", "wipe-follower", "kill-all-masters", lasts_s=0.3, pause_s=0.7)
+    report = run_chaos(4, 8, directory=tmp_path, plan=masters, late_s=LATE_S)
     text, done = "\n".join(lines(report)), report.verdict.calls
     assert report.outcome == "clean", text
     assert report.verdict.faults.keys() == {"kill-all-masters", "wipe-follower"}, text
@@ -119,16 +122,16 @@ def test_all_masters_killed_and_wiped_ones_rejoin_under_load_without_a_promise_b
 @pytest.fixture
 def network() -> Iterator[Namespaces]:
     if not is_permitted():
-        pytest.skip("cutting links needs root and network namespaces; run as root on Linux with iproute2")
+        pytest.skip("network partitions require root, iproute2 and network namespaces")
     with Namespaces((*MASTERS, *SERVERS)) as made:
         yield made
 
 
-class AtOneMaster:
-    """A client that knows one master only, and asks it again and again: what is there, and to make a directory."""
+class PinnedClient:
+    """A client that sends a continuous stream of stat and mkdir requests to a single master."""
 
     def __init__(self, cluster: ClusterUnderTest, name: str) -> None:
-        self.seen: list[tuple[float, int]] = []  # when the question was asked, and the time stamp of the answer
+        self.seen: list[tuple[float, int]] = []  # (time of the request, mtime in the reply)
         self.made: list[str] = []
         self.refused: list[str] = []
         self.refusals = 0
@@ -136,15 +139,15 @@ class AtOneMaster:
         self._pool = ChannelPool(ClusterKey.load(cluster.access.secret_file, cluster.access.cluster))
         self._masters = Masters(cluster.access.cluster, (self._address,), self._pool)
         self._stop = threading.Event()
-        self._threads = [threading.Thread(target=work, daemon=True) for work in (self._look, self._make)]
+        self._threads = [threading.Thread(target=work, daemon=True) for work in (self._inspect, self._make)]
         for thread in self._threads:
             thread.start()
 
-    def _look(self) -> None:
+    def _inspect(self) -> None:
         while not self._stop.wait(0.01):
             asked_s = time.monotonic()
             try:
-                reply = self._masters.ask(self._address, Stat("/clock"), StatReply, Deadline.after(IMPATIENT_S))
+                reply = self._masters.ask(self._address, Stat("/clock"), StatReply, Deadline.after(SHORT_TIMEOUT_S))
             except DfsError:
                 self.refusals += 1
             else:
@@ -155,9 +158,9 @@ class AtOneMaster:
             path = f"/made-{len(self.made) + len(self.refused)}"
             message = MakeDirectory(CallId(new_session_id(), 1, 1), path)
             try:
-                self._masters.ask(self._address, message, StatReply, Deadline.after(IMPATIENT_S))
+                self._masters.ask(self._address, message, StatReply, Deadline.after(SHORT_TIMEOUT_S))
             except DfsError:
-                self.refused.append(path)  # or in doubt: it may be there or not
+                self.refused.append(path)  # includes unknown outcomes, so the directory may exist
             else:
                 self.made.append(path)
 
@@ -168,10 +171,8 @@ class AtOneMaster:
         self._pool.close()
 
 
-def test_a_leader_cut_off_from_its_followers_but_not_from_clients_is_never_stale_and_loses_nothing(
-    tmp_path: Path, network: Namespaces
-) -> None:
-    """Clients still reach it, and ask nobody else: it must refuse what another leader may have changed."""
+def test_partitioned_leader_serves_no_stale_read_and_loses_no_write(tmp_path: Path, network: Namespaces) -> None:
+    """A client keeps querying the deposed leader, which must reject requests instead of serving stale state."""
     names = (*MASTERS, *SERVERS)
     with (
         ClusterUnderTest(
@@ -179,12 +180,12 @@ def test_a_leader_cut_off_from_its_followers_but_not_from_clients_is_never_stale
             hosts={name: network.address(name) for name in names},
             launchers={name: network.launcher(name) for name in names},
         ) as cluster,
-        cluster.client(timeout_s=PATIENT_S) as client,
+        cluster.client(timeout_s=LONG_TIMEOUT_S) as client,
     ):
         client.touch("/clock", mtime_ms=1)
         old = cluster.leader()
-        stubborn = AtOneMaster(cluster, old)
-        acknowledged: list[tuple[float, int]] = []  # when it was, and the time stamp that was written
+        pinned = PinnedClient(cluster, old)
+        acknowledged: list[tuple[float, int]] = []  # (time of the acknowledgement, mtime written)
 
         def tick(count: int) -> None:
             for _ in range(count):
@@ -193,28 +194,28 @@ def test_a_leader_cut_off_from_its_followers_but_not_from_clients_is_never_stale
                 acknowledged.append((time.monotonic(), stamp))
 
         tick(20)
-        wait_until(lambda: len(stubborn.seen) > 10 and len(stubborn.made) > 2, PATIENT_S, "the leader answers")
+        wait_until(lambda: len(pinned.seen) > 10 and len(pinned.made) > 2, LONG_TIMEOUT_S, "the leader answers")
         for other in MASTERS:
             if other != old:
                 network.cut(old, other)
                 network.cut(other, old)
-        tick(50)  # the first of them waits for another leader
-        refusals = stubborn.refusals
-        wait_until(lambda: stubborn.refusals > refusals, PATIENT_S, "the old leader refuses to answer")
+        tick(50)  # the first write waits for the election
+        refusals = pinned.refusals
+        wait_until(lambda: pinned.refusals > refusals, LONG_TIMEOUT_S, "the old leader refuses to answer")
         assert cluster.leader() != old
         network.heal()
         tick(20)
-        stubborn.end()
-        for asked_s, stamp in stubborn.seen:
+        pinned.end()
+        for asked_s, stamp in pinned.seen:
             newest = max((written for at_s, written in acknowledged if at_s <= asked_s), default=1)
             assert stamp >= newest, f"{stamp} was read when {newest} had been acknowledged"
         assert client.stat("/clock").mtime_ms == acknowledged[-1][1]
         present = {entry.path for entry in client.list("/")}
-        assert {path[1:] for path in stubborn.made} <= present, "what the old leader acknowledged is there"
+        assert {path[1:] for path in pinned.made} <= present, "what the old leader acknowledged is there"
 
 
-def test_copies_put_back_and_old_machines_switched_on_break_no_promise(tmp_path: Path) -> None:
-    masters = one_after_another("restore-follower", "revive-follower", "kill-leader")
-    report = run_chaos(4, 8, folder=tmp_path, plan=masters, late_s=LATE_S)
+def test_guarantees_hold_when_masters_restart_on_stale_disks(tmp_path: Path) -> None:
+    masters = sequential_plan("restore-follower", "revive-follower", "kill-leader")
+    report = run_chaos(4, 8, directory=tmp_path, plan=masters, late_s=LATE_S)
     assert report.outcome == "clean", "\n".join(lines(report))
     assert report.verdict.faults.keys() >= {"restore-follower", "revive-follower"}

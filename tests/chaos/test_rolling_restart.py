@@ -1,4 +1,4 @@
-"""Every daemon is restarted, one after the other, as for an upgrade: does one client see one failed call?"""
+"""No client call fails during a rolling restart of all daemons."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from dfs.client import DfsClient
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 pytestmark = pytest.mark.timeout(300)
-CALL_TIMEOUT_S = 20.0  # the default of a cluster under test
+CALL_TIMEOUT_S = 20.0  # the default for test clusters
 CONTENT = os.urandom(300_000)
-CALLS_BETWEEN = 8  # calls that every client must have done before the next daemon is stopped
+CALLS_BETWEEN = 8  # calls that every client must complete before the next daemon is stopped
 
 
 class Load:
-    """Clients that call all the time; the first error of each ends it and is kept."""
+    """Clients that make calls continuously. Each stops at its first error, which is recorded."""
 
     def __init__(self, cluster: ClusterUnderTest) -> None:
         self.failures: list[str] = []
         self.counts: Counter[str] = Counter()
-        self.told: list[Acknowledged] = []
+        self.acknowledged_records: list[Acknowledged] = []
         self._cluster = cluster
         self._stop = threading.Event()
         works = {"names": self._names, "puts": self._puts, "gets": self._gets, "appends": self._appends}
@@ -36,7 +36,7 @@ class Load:
             thread.start()
 
     def wait_calls(self, count: int) -> None:
-        """Return when every client has made so many calls more, or failed."""
+        """Wait until every client has made `count` more calls, or one has failed."""
         before = self.counts.copy()
 
         def is_done() -> bool:
@@ -57,7 +57,7 @@ class Load:
                 while not self._stop.is_set():
                     work(client, self.counts[name])
                     self.counts[name] += 1
-        except Exception as error:  # noqa: BLE001 - a thread root; the test asserts that there is none
+        except Exception as error:  # noqa: BLE001 - the test asserts that `failures` is empty
             self.failures.append(f"{name}, call {self.counts[name]}: {error!r}")
 
     def _names(self, client: DfsClient, number: int) -> None:
@@ -76,10 +76,10 @@ class Load:
         with client.appender("/log") as appender:
             for sequence in (1, 2, 3):
                 offset = appender.append(make_record(number, sequence, 300)).result()
-                self.told.append(Acknowledged(number, sequence, offset))
+                self.acknowledged_records.append(Acknowledged(number, sequence, offset))
 
 
-def test_a_rolling_restart_of_all_daemons_fails_not_one_call(tmp_path: Path) -> None:
+def test_rolling_restart_fails_no_call(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path) as cluster:
         with cluster.client() as client:
             client.put(io.BytesIO(CONTENT), "/still")
@@ -97,4 +97,4 @@ def test_a_rolling_restart_of_all_daemons_fails_not_one_call(tmp_path: Path) -> 
         load.end()
         assert not load.failures
         with cluster.client() as client:
-            check_exactly_once(b"".join(client.read("/log")), load.told)
+            check_exactly_once(b"".join(client.read("/log")), load.acknowledged_records)

@@ -1,4 +1,4 @@
-"""Would the judges notice? With one safety taken out of a real cluster, a short run must find a broken promise."""
+"""The chaos checks detect a violation when one safety mechanism of a real cluster is disabled."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dfs.chaos.report import lines
-from tests.support.chaos.faults import one_after_another
+from tests.support.chaos.faults import sequential_plan
 from tests.support.chaos.namespaces import is_permitted
 from tests.support.chaos.run import run_chaos
 from tests.support.chaos.sabotage import SAFETIES
@@ -15,46 +15,46 @@ from tests.support.chaos.sabotage import SAFETIES
 pytestmark = pytest.mark.timeout(400)
 
 PLANS = {
-    "fsync_gate": one_after_another("kill-all-masters", "kill-all-masters"),
-    "read_barrier": one_after_another("isolate-leader", "isolate-leader", lasts_s=3),
-    "session_dedupe": one_after_another(*["deafen-leader"] * 3, lasts_s=2),
-    "sealing_fence": (),  # copies of a log seal it all the time
-    "version_pin": (),  # writers and readers of the same few files are enough
-    "block_checksums": one_after_another(*["damage-server"] * 10, lasts_s=0.1, calm_s=0.2),
+    "fsync_gate": sequential_plan("kill-all-masters", "kill-all-masters"),
+    "read_barrier": sequential_plan("isolate-leader", "isolate-leader", lasts_s=3),
+    "session_dedupe": sequential_plan(*["deafen-leader"] * 3, lasts_s=2),
+    "sealing_fence": (),  # the workload's copies of the log seal it continually
+    "version_pin": (),  # concurrent writers and readers of the same files are enough
+    "block_checksums": sequential_plan(*["damage-server"] * 10, lasts_s=0.1, pause_s=0.2),
 }
 RUNS_MAX = 3
-FOUND_BY_MASTERS = ("history has parted", "the Raft journal is damaged")  # and they stop, rather than judge it by luck
+FOUND_BY_MASTERS = ("history has parted", "the Raft journal is damaged")  # the masters detect the bug and stop
 NEEDS_NETWORK = {"read_barrier", "session_dedupe"}
 
 
 @pytest.mark.parametrize("safety", sorted(SAFETIES))
-def test_a_cluster_without_one_of_its_safeties_is_called_broken(safety: str, tmp_path: Path) -> None:
+def test_seeded_bug_is_detected(safety: str, tmp_path: Path) -> None:
     plan = PLANS[safety]
     if safety in NEEDS_NETWORK and not is_permitted():
-        pytest.skip("cutting links needs root and network namespaces")
-    for seed in range(1, 1 + RUNS_MAX):  # on a busy machine few calls fall into a run, and the bug needs two that meet
+        pytest.skip("network partitions require root and network namespaces")
+    for seed in range(1, 1 + RUNS_MAX):  # the bug needs a race, which a busy machine may not produce in one run
         lasts_s = max((fault.end_s for fault in plan), default=3.0 * 4 ** (seed - 1)) + 2
-        folder = tmp_path / str(seed)
-        folder.mkdir()
+        directory = tmp_path / str(seed)
+        directory.mkdir()
         kept = tmp_path / f"kept{seed}"
         report = run_chaos(
             seed,
             lasts_s,
-            folder=folder,
+            directory=directory,
             plan=plan,
             means=["network"] if safety in NEEDS_NETWORK else (),
             without=safety,
             late_s=60,
             keep=kept,
-        )  # each fault is performed, however busy the machine is
+        )  # late_s lets every fault run, even on a busy machine
         text = "\n".join(lines(report))
         if any("did not recover" in doubt for doubt in report.verdict.doubts):
             logs = [path.read_text() for path in kept.glob("m?.log")]
-            assert any(word in log for log in logs for word in FOUND_BY_MASTERS), f"they work again, or say why: {text}"
+            assert any(word in log for log in logs for word in FOUND_BY_MASTERS), f"no reason was logged: {text}"
             return
         if report.outcome == "broken":
             assert (kept / "report.txt").read_text().startswith(text)
-            assert len(report.moments) == len(plan), "the faults, each with its times"
+            assert len(report.moments) == len(plan), "the report lists every fault"
             assert "raft_member" in (kept / "m1.log").read_text()
             return
-    pytest.fail(f"not noticed in {RUNS_MAX} runs; the last: {text}")
+    pytest.fail(f"the bug was not detected in {RUNS_MAX} runs; last report: {text}")

@@ -1,4 +1,4 @@
-"""Would `dfs chaos` notice? Against daemons with one safety taken out, its verdict must name the promise that broke."""
+"""`dfs chaos run` names the violated guarantee when the daemons have a seeded bug."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.chaos.sabotage import launcher
 
 pytestmark = pytest.mark.timeout(400)
 BROKEN = 1
-RUN_TIMEOUT_S = 320  # a run waits 180 s for a whole cluster
-SETTINGS = {"dead_after": "8 s", "repair_after": "10 s"}  # a busy machine is no dead one
+RUN_TIMEOUT_S = 320  # a run waits up to 180 s for the cluster to recover
+SETTINGS = {"dead_after": "8 s", "repair_after": "10 s"}  # generous timeouts for a busy machine
 LOST = "each acknowledged append is there exactly once"
 ACT = """
 import sys
@@ -32,8 +32,8 @@ getattr(LocalCluster(load_config(Path(config))), act)(name)
 """
 
 
-def test_records_that_a_seal_lost_are_missed(tmp_path: Path) -> None:
-    """The chunk servers go on appending after a seal. The faults are done by commands of the user."""
+def test_records_lost_by_a_seal_are_detected(tmp_path: Path) -> None:
+    """The chunk servers keep appending after a seal. Faults are injected through user-supplied commands."""
     script, told, report = tmp_path / "act.py", tmp_path / "told", tmp_path / "report"
     script.write_text(ACT)
     launchers = dict.fromkeys(("c1", "c2", "c3"), launcher("sealing_fence"))
@@ -57,6 +57,6 @@ def test_records_that_a_seal_lost_are_missed(tmp_path: Path) -> None:
     assert found["outcome"] == "broken"
     broken = {one["name"]: one["broken"] for one in found["verdict"]["promises"]}
     assert "was acknowledged at" in broken[LOST][0]
-    assert not list((tmp_path / "state").rglob("*.undo")), "all was undone nevertheless"
+    assert not list((tmp_path / "state").rglob("*.undo")), "all faults were undone despite the violation"
     (killed, name), started = (line.split() for line in told.read_text().splitlines()[:2])
     assert (killed, started) == ("kill", ["start", name])

@@ -1,6 +1,6 @@
-"""Does `dfs chaos` break a real cluster within its bounds, judge it, and leave nothing broken, whatever ends it?
+"""`dfs chaos` on real clusters: it respects its safety limits and undoes every fault, however the run ends.
 
-One cluster of `dfs up` for what users do to their own; a throw-away cluster for the whole scenario at once.
+Most tests share one `dfs up` cluster, which plays the user's own. One runs a full scenario on a throw-away cluster.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from typing import Any
 
 import pytest
 
-from dfs.chaos.guard import troubles
-from dfs.chaos.run import Watch
+from dfs.chaos.guard import health_problems
+from dfs.chaos.run import Monitor
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 pytestmark = pytest.mark.timeout(240)
 CLEAN, REFUSED = 0, 2
-SETTINGS = {"replication": "2", "dead_after": "8 s", "repair_after": "10 s"}  # a busy machine is no dead one
+SETTINGS = {"replication": "2", "dead_after": "8 s", "repair_after": "10 s"}  # generous timeouts for a busy machine
 
 
 @pytest.fixture(scope="module")
@@ -43,13 +43,13 @@ def environ(cluster: ClusterUnderTest, tmp_path: Path) -> dict[str, str]:
 
 
 STUB = """#!{python}
-# `ssh HOST systemctl VERB … UNIT` and `systemctl VERB … UNIT` for daemons of `dfs up`; each call is written down.
+# A stub of `ssh HOST systemctl COMMAND ... UNIT` and `systemctl COMMAND ... UNIT` for `dfs up` daemons. Logs each call.
 import signal, sys
 from pathlib import Path
 
 words = [Path(sys.argv[0]).name, *sys.argv[1:]]
-folder = Path(__file__).parent
-calls, failures = folder / "calls", folder / "failures"
+directory = Path(__file__).parent
+calls, failures = directory / "calls", directory / "failures"
 with calls.open("a") as file:
     print(*words, file=file)
 words = words[2:] if words[0] == "ssh" else words
@@ -75,14 +75,14 @@ else:
 
 @pytest.fixture
 def tools(cluster: ClusterUnderTest, environ: dict[str, str], tmp_path: Path) -> Path:
-    """Put `ssh` and `systemctl` first on PATH; return their folder, with the file `calls`."""
-    folder = tmp_path / "bin"
-    folder.mkdir()
+    """Put stubs of `ssh` and `systemctl` first on PATH. Return their directory, where they log to `calls`."""
+    directory = tmp_path / "bin"
+    directory.mkdir()
     for name in ("ssh", "systemctl"):
-        (folder / name).write_text(STUB.format(python=sys.executable, config=str(cluster.config_path)))
-        (folder / name).chmod(0o755)
-    environ["PATH"] = f"{folder}{os.pathsep}{environ['PATH']}"
-    return folder
+        (directory / name).write_text(STUB.format(python=sys.executable, config=str(cluster.config_path)))
+        (directory / name).chmod(0o755)
+    environ["PATH"] = f"{directory}{os.pathsep}{environ['PATH']}"
+    return directory
 
 
 def begin(environ: dict[str, str], *arguments: str) -> subprocess.Popen[bytes]:
@@ -104,19 +104,19 @@ def names_below_root(cluster: ClusterUnderTest) -> list[str]:
         return [entry.path for entry in client.list("/")]
 
 
-def wait_whole(cluster: ClusterUnderTest) -> None:
-    watch = Watch(cluster.config)
+def wait_healthy(cluster: ClusterUnderTest) -> None:
+    monitor = Monitor(cluster.config)
     try:
-        wait_until(lambda: not troubles(watch.look()), 60, "the cluster is whole")
+        wait_until(lambda: not health_problems(monitor.look()), 60, "the cluster is healthy")
     finally:
-        watch.close()
+        monitor.close()
 
 
 def state_of(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def test_a_throw_away_cluster_is_broken_judged_and_gone(environ: dict[str, str], tmp_path: Path) -> None:
+def test_throw_away_run_is_clean_and_removes_its_cluster(environ: dict[str, str], tmp_path: Path) -> None:
     report = tmp_path / "report"
     kinds = [word for kind in ("kill-leader", "pause-server", "wipe-server") for word in ("--fault", kind)]
     run = ["run", "--throw-away", "--seed", "4", "--for", "18s", "--outage-max", "1500ms", *kinds]
@@ -125,10 +125,10 @@ def test_a_throw_away_cluster_is_broken_judged_and_gone(environ: dict[str, str],
     found: dict[str, Any] = json.loads((report / "report.json").read_text())
     assert found["outcome"] == "clean"
     assert len(found["moments"]) >= 2, text
-    assert all(promise["broken"] == [] for promise in found["verdict"]["promises"])
+    assert all(guarantee["broken"] == [] for guarantee in found["verdict"]["promises"])
     assert all(found["verdict"]["calls"].get(f"{name} done", 0) > 5 for name in ("touch", "put", "read", "append"))
     assert (report / "timeline.svg").read_text().count("<polyline") >= 3
-    assert not list(tmp_path.glob("dfs-chaos-*")), "the cluster's folder is gone"
+    assert not list(tmp_path.glob("dfs-chaos-*")), "the cluster's directory is removed"
     assert not list((tmp_path / "state").rglob("*.undo")), "nothing is left to undo"
     assert chaos(environ, CLEAN, "report", str(report)).startswith("CLEAN")
 
@@ -136,8 +136,8 @@ def test_a_throw_away_cluster_is_broken_judged_and_gone(environ: dict[str, str],
 def test_a_run_that_is_killed_is_undone_and_blocks_the_next_one(
     cluster: ClusterUnderTest, environ: dict[str, str]
 ) -> None:
-    """Killed with -9 while a daemon of the user's cluster is paused: `dfs chaos undo` resumes it and cleans up."""
-    wait_whole(cluster)
+    """The run is killed with SIGKILL while a daemon is paused. `dfs chaos undo` resumes the daemon and cleans up."""
+    wait_healthy(cluster)
     before = cluster.local.pids()
     run = ["run", "--yes", "--seed", "1", "--for", "100s", "--outage-min", "90s", "--outage-max", "90s"]
     process = begin(environ, *run, "--fault", "pause-server")
@@ -148,19 +148,19 @@ def test_a_run_that_is_killed_is_undone_and_blocks_the_next_one(
         process.communicate()
     assert "dfs chaos undo" in chaos(environ, REFUSED, "run", "--yes", "--fault", "kill-leader")
     assert "SIGCONT" in chaos(environ, CLEAN, "undo", "--list")
-    assert any(state_of(pid) == "T" for pid in before.values()), "a list changes nothing"
+    assert any(state_of(pid) == "T" for pid in before.values()), "--list changes nothing"
     chaos(environ, CLEAN, "undo")
     assert cluster.local.pids() == before
     assert all(state_of(pid) != "T" for pid in before.values())
-    wait_whole(cluster)
+    wait_healthy(cluster)
     assert names_below_root(cluster) == []
     assert "nothing is left" in chaos(environ, CLEAN, "undo")
 
 
-def test_a_run_that_is_told_to_end_undoes_all_and_concludes_nothing(
+def test_sigterm_undoes_all_faults_and_is_inconclusive(
     cluster: ClusterUnderTest, environ: dict[str, str], tmp_path: Path
 ) -> None:
-    wait_whole(cluster)
+    wait_healthy(cluster)
     run = ["run", "--yes", "--seed", "1", "--for", "100s", "--outage-min", "90s", "--outage-max", "90s"]
     process = begin(environ, *run, "--fault", "kill-follower", "--report", str(tmp_path / "report"))
     try:
@@ -171,13 +171,13 @@ def test_a_run_that_is_told_to_end_undoes_all_and_concludes_nothing(
     assert process.returncode == REFUSED, (out.decode(), err.decode())
     assert "SIGTERM" in out.decode()
     assert len(cluster.local.pids()) == 6
-    wait_whole(cluster)
+    wait_healthy(cluster)
     assert names_below_root(cluster) == []
     assert json.loads((tmp_path / "report" / "report.json").read_text())["outcome"] == "inconclusive"
 
 
 def test_a_plan_touches_nothing_and_names_exact_targets(cluster: ClusterUnderTest, environ: dict[str, str]) -> None:
-    wait_whole(cluster)
+    wait_healthy(cluster)
     before = cluster.local.pids()
     plan = json.loads(chaos(environ, CLEAN, "plan", "--seed", "3", "--for", "60s", "--json"))
     again = json.loads(chaos(environ, CLEAN, "run", "--dry-run", "--seed", "3", "--for", "60s", "--json"))
@@ -189,7 +189,7 @@ def test_a_plan_touches_nothing_and_names_exact_targets(cluster: ClusterUnderTes
 
 
 def test_a_run_is_refused_where_a_users_file_is_at_risk(cluster: ClusterUnderTest, environ: dict[str, str]) -> None:
-    wait_whole(cluster)
+    wait_healthy(cluster)
     with cluster.client(replication=1) as client, tempfile.TemporaryFile() as file:
         file.write(b"precious" * 100_000)
         file.seek(0)
@@ -202,10 +202,8 @@ def test_a_run_is_refused_where_a_users_file_is_at_risk(cluster: ClusterUnderTes
     assert "no terminal to ask for confirmation" in chaos(environ, REFUSED, "run", "--fault", "kill-leader")
 
 
-def test_daemons_are_broken_through_systemd_by_the_commands_that_the_plan_shows(
-    cluster: ClusterUnderTest, environ: dict[str, str], tools: Path
-) -> None:
-    wait_whole(cluster)
+def test_systemd_faults_use_systemctl(cluster: ClusterUnderTest, environ: dict[str, str], tools: Path) -> None:
+    wait_healthy(cluster)
     options = ["--seed", "3", "--for", "100s", "--outage-max", "1s", "--systemd"]
     options += ["--fault", "restart-follower", "--fault", "pause-server"]
     plan = json.loads(chaos(environ, CLEAN, "plan", *options, "--json"))
@@ -217,9 +215,9 @@ def test_daemons_are_broken_through_systemd_by_the_commands_that_the_plan_shows(
         return (tools / "calls").read_text() if (tools / "calls").exists() else ""
 
     try:
-        wait_until(lambda: all(word in calls() for word in (" start ", "SIGSTOP", "SIGCONT")), 90, "both kinds struck")
+        wait_until(lambda: all(word in calls() for word in (" start ", "SIGSTOP", "SIGCONT")), 90, "both faults ran")
     finally:
-        process.send_signal(signal.SIGTERM)  # a busy machine may need long until each of them may strike
+        process.send_signal(signal.SIGTERM)  # the run is long only to give a busy machine time for both faults
         out, err = process.communicate(timeout=120)
     assert process.returncode == REFUSED, (out.decode(), err.decode())
     called = [line.split() for line in (tools / "calls").read_text().splitlines() if "is-active" not in line]
@@ -227,24 +225,24 @@ def test_daemons_are_broken_through_systemd_by_the_commands_that_the_plan_shows(
     assert {("stop", "dfs-master"), ("start", "dfs-master")} <= done
     assert {line[2] for line in called if line[1] == "kill"} == {"--signal=SIGSTOP", "--signal=SIGCONT"}
     assert all(line[-1].partition("@")[0] in ("dfs-master", "dfs-chunk") for line in called)
-    wait_whole(cluster)
+    wait_healthy(cluster)
 
 
-def test_a_start_command_that_fails_ends_the_run_in_its_words_and_is_tried_again(
+def test_failing_start_command_aborts_the_run_and_is_retried(
     cluster: ClusterUnderTest, environ: dict[str, str], tools: Path
 ) -> None:
-    wait_whole(cluster)
+    wait_healthy(cluster)
     over = "ssh {host} systemctl"
     commands = ["--stop-command", f"{over} stop dfs-{{role}}@{{name}}"]
     commands += ["--start-command", f"{over} start dfs-{{role}}@{{name}}"]
-    (tools / "failures").write_text("2")  # when the fault is over, and once more when the run stops for that
+    (tools / "failures").write_text("2")  # fails when the fault ends, and again when the run aborts
     run = ("run", "--yes", "--seed", "3", "--for", "90s", "--outage-max", "1s", "--fault", "restart-follower")
     text = chaos(environ, REFUSED, *run, *commands, "--report", str(tools / "report"))
     assert "INCONCLUSIVE" in text
-    assert "ended with 1: Job for dfs-master@m" in text
+    assert "exited with status 1: Job for dfs-master@m" in text
     called = [line.split() for line in (tools / "calls").read_text().splitlines()]
     assert [words[3] for words in called] == ["stop", "start", "start", "start"]
     assert all(words[:3] == ["ssh", "127.0.0.1", "systemctl"] for words in called)
     assert "nothing is left" in chaos(environ, CLEAN, "undo")
-    wait_whole(cluster)
+    wait_healthy(cluster)
     assert names_below_root(cluster) == []

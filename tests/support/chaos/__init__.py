@@ -1,1 +1,1 @@
-"""Break a real cluster on purpose, write down what its clients saw, and let a machine judge if all promises held."""
+"""Fault injection for real test clusters (processes, disks, network, clocks), and the harness behind `make chaos`."""

@@ -1,6 +1,6 @@
-"""Appenders against a cluster that is being killed: real processes, each acknowledgement written down.
+"""Run appender processes that log every acknowledgement while appenders and daemons are killed.
 
-An appender that is killed with -9 goes on under its identity. dfs.chaos.records judges what the file holds in the end.
+A killed appender is restarted with the same identity and resumes. dfs.chaos.records checks the final file.
 """
 
 from __future__ import annotations
@@ -26,33 +26,33 @@ from dfs.testing.cluster import ClusterUnderTest
 
 PATH = "/log"
 SIZE_MIN, SIZE_MAX = 100, 64 * 1024
-OUTSTANDING_MAX = 64  # records of one appender that wait for their offset
+OUTSTANDING_MAX = 64  # unacknowledged records per appender
 APPENDER_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class ChaosPlan:
-    """How much is appended, and how often something is killed."""
+    """The amount of data to append and the interval between kills."""
 
     appenders: int
-    records: int  # of each appender
+    records: int  # per appender
     seed: int
     kill_every_s: float
     size_max: int = SIZE_MAX
 
     def size(self, appender: int, sequence: int) -> int:
-        """Return the size of a record: mostly small, now and then large."""
-        draw = random.Random(self.seed << 40 | appender << 24 | sequence)
-        return draw.randrange(SIZE_MIN, self.size_max if draw.random() < 0.1 else SIZE_MIN * 5)
+        """Return the size of a record: usually small, occasionally large."""
+        rng = random.Random(self.seed << 40 | appender << 24 | sequence)
+        return rng.randrange(SIZE_MIN, self.size_max if rng.random() < 0.1 else SIZE_MIN * 5)
 
 
-# --- one appender, a process of its own ---------------------------------------------------------------------
+# --- the appender process
 
 
 def run_appender(config: Path, number: int, plan: ChaosPlan, journal: Path) -> None:
-    """Append all records of one appender, going on where an earlier process of it was killed.
+    """Append one appender's records, resuming after those of an earlier process that was killed.
 
-    The journal gets a line `sequence offset` for each acknowledged record, before the next one is waited for.
+    Each acknowledgement is written to `journal` as a line `sequence offset` before the next one is awaited.
     """
     identity = number.to_bytes(16, "big")
     access = ClusterAccess.from_config(load_config(config))
@@ -62,50 +62,50 @@ def run_appender(config: Path, number: int, plan: ChaosPlan, journal: Path) -> N
         for sequence in range(appender.last_sequence + 1, plan.records + 1):
             waiting.append((sequence, appender.append(make_record(number, sequence, plan.size(number, sequence)))))
             if len(waiting) >= OUTSTANDING_MAX:
-                _note(acks, *waiting.pop(0))
+                _record(acks, *waiting.pop(0))
         for item in waiting:
-            _note(acks, *item)
+            _record(acks, *item)
         appender.flush()
 
 
-def _note(acks: TextIO, sequence: int, outcome: Future[int]) -> None:
+def _record(acks: TextIO, sequence: int, outcome: Future[int]) -> None:
     acks.write(f"{sequence} {outcome.result()}\n")
     acks.flush()
 
 
 def read_journal(path: Path, number: int) -> list[Acknowledged]:
-    """Return what an appender was told; a line that a kill cut off was not heard."""
+    """Return the acknowledgements that an appender logged, ignoring a last line torn by a kill."""
     if not path.exists():
         return []
     lines = path.read_text(encoding="ascii").split("\n")[:-1]
     return [Acknowledged(number, *map(int, line.split())) for line in lines]
 
 
-# --- the chaos ---------------------------------------------------------------------------------------------
+# --- the controller
 
 
 class AppendChaos:
-    """One round: appenders, and a hand that kills them and the nodes that they depend on."""
+    """A run that starts the appenders and repeatedly kills them, the leader and the tail's chunk servers."""
 
-    def __init__(self, cluster: ClusterUnderTest, plan: ChaosPlan, folder: Path) -> None:
+    def __init__(self, cluster: ClusterUnderTest, plan: ChaosPlan, directory: Path) -> None:
         self.kills: list[str] = []
         self._cluster = cluster
         self._plan = plan
-        self._folder = folder
+        self._directory = directory
         self._rng = random.Random(plan.seed)
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._failures: list[str] = []
 
     def run(self, wait_s: float) -> list[str]:
-        """Append everything under kills; return what went wrong. The cluster is whole again afterwards."""
+        """Run until all records are appended, restore the cluster to health, and return the failures."""
         for number in range(1, self._plan.appenders + 1):
             self._start(number)
         until_s = time.monotonic() + wait_s
-        spare_from_s = until_s - wait_s / 2  # on a busy machine more would be killed than is done in between
+        spare_from_s = until_s - wait_s / 2  # stop killing at half time, so that a busy machine can finish
         victims = self._victims()
         try:
             while self._processes and time.monotonic() < until_s:
-                time.sleep(self._plan.kill_every_s)  # the kills are the clock of a round
+                time.sleep(self._plan.kill_every_s)  # paces the kills
                 self._reap()
                 if self._processes and time.monotonic() < spare_from_s:
                     self._kill(next(victims))
@@ -134,7 +134,7 @@ class AppendChaos:
         self._processes[number] = subprocess.Popen(command, stderr=subprocess.PIPE)
 
     def _journal(self, number: int) -> Path:
-        return self._folder / f"acks-{number}"
+        return self._directory / f"acks-{number}"
 
     def _reap(self) -> None:
         for number, process in list(self._processes.items()):
@@ -143,7 +143,7 @@ class AppendChaos:
             del self._processes[number]
             _, errors = process.communicate()
             if process.returncode < 0:
-                self._start(number)  # it was killed: it goes on
+                self._start(number)  # it was killed; resume it
             elif process.returncode:
                 self._failures.append(f"appender {number}: {errors.decode()[-600:]}")
 
@@ -162,7 +162,7 @@ class AppendChaos:
         self._cluster.start(name)
 
     def _chain_server(self, kind: str) -> str | None:
-        """Return the node that is the head, the middle or the last server of the present tail."""
+        """Return the head, middle or last server in the replication chain of the open tail."""
         with self._cluster.client(timeout_s=5) as client, contextlib.suppress(DfsError):
             reply = locate(client, PATH)
             if reply.tail:
@@ -172,7 +172,7 @@ class AppendChaos:
         return None
 
     def judge(self) -> int:
-        """Seal, then check every promise about the file; return how many records it holds."""
+        """Check the append guarantees before and after sealing the file; return the number of records."""
         acknowledged = [
             one for number in range(1, self._plan.appenders + 1) for one in read_journal(self._journal(number), number)
         ]
@@ -181,7 +181,7 @@ class AppendChaos:
             found = check_exactly_once(growing, acknowledged)
             client.rename(PATH, PATH + ".done")  # seals
             content = b"".join(client.read(PATH + ".done"))
-            assert content == growing, "the sealed file is another one than the growing one was"
+            assert content == growing, "sealing changed the content"
             check_replicas_alike(self._cluster, client)
         expected = dict.fromkeys(range(1, self._plan.appenders + 1), self._plan.records)
         actual = {number: sum(one.appender == number for one in found) for number in expected}
@@ -190,15 +190,15 @@ class AppendChaos:
 
 
 def locate(client: DfsClient, path: str) -> LocateReply:
-    """Ask the leader where a file is."""
+    """Send a Locate request for a file to the leader."""
     return client._ask(Locate(path), LocateReply)
 
 
 def check_replicas_alike(cluster: ClusterUnderTest, client: DfsClient) -> None:
-    """Raise AssertionError unless all replicas of each chunk of the file, as the masters know them, are identical."""
+    """Raise AssertionError unless all registered replicas of each chunk of the file are identical."""
     reply = locate(client, PATH + ".done")
     names = {server.server_id: server.name for server in reply.servers}
-    assert not reply.has_more, "more than one page of extents; look at all of them"
+    assert not reply.has_more, "the file has more than one page of extents; extend this check"
     for extent in reply.extents:
         files = set()
         for index in extent.replicas:
@@ -208,7 +208,7 @@ def check_replicas_alike(cluster: ClusterUnderTest, client: DfsClient) -> None:
 
 
 def main() -> None:
-    """Be one appender."""
+    """Run one appender process."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--appender", type=int, required=True)
     parser.add_argument("--config", type=Path, required=True)

@@ -1,8 +1,7 @@
-"""A time of day of its own for each node of a cluster under test, which can be set forward and back while it runs.
+"""Give each node of a test cluster its own wall clock, which can be stepped while the node runs.
 
-The nodes are started with a library that stands before the C library's own functions (LD_PRELOAD) and adds an offset
-that it reads from a mapped file. Only the time of day is moved: no kernel lets the monotonic clock jump. Needs a C
-compiler and the GNU C library.
+An LD_PRELOAD library adds an offset, read from a memory-mapped file, to the wall clock. The monotonic clock is not
+affected, as it never jumps on a real system. Requires a C compiler and glibc.
 """
 
 from __future__ import annotations
@@ -77,10 +76,10 @@ time_t time(time_t *at) {
 
 @cache
 def is_possible() -> bool:
-    """Whether a process of this Python can be given another time of day."""
-    with tempfile.TemporaryDirectory(prefix="dfs-probe-") as folder:
+    """Return whether the wall clock of a Python process can be shifted on this machine."""
+    with tempfile.TemporaryDirectory(prefix="dfs-probe-") as directory:
         try:
-            clocks = Clocks(Path(folder), ["probe"])
+            clocks = Clocks(Path(directory), ["probe"])
             clocks.set("probe", DAY_S)
             words = [*clocks.launcher("probe"), sys.executable, "-c", "import time; print(time.time())"]
             done = subprocess.run(words, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S, check=True)
@@ -90,15 +89,15 @@ def is_possible() -> bool:
 
 
 class Clocks:
-    """The clocks of `names`, all right at first; their files lie in `folder`. Raise `DfsError` without a compiler."""
+    """The clock offsets of `names`, initially zero, stored in `directory`. Raises `DfsError` without a C compiler."""
 
-    def __init__(self, folder: Path, names: Sequence[str]) -> None:
+    def __init__(self, directory: Path, names: Sequence[str]) -> None:
         compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
         if compiler is None:
-            raise DfsError("there is no C compiler (cc) to make the library that moves clocks with")
-        self._folder = folder
-        self._library = folder / "wall_clock.so"
-        source = folder / "wall_clock.c"
+            raise DfsError("no C compiler (cc) found to build the clock library")
+        self._directory = directory
+        self._library = directory / "wall_clock.so"
+        source = directory / "wall_clock.c"
         source.write_text(_PROGRAM, encoding="ascii")
         done = subprocess.run(
             [compiler, "-O1", "-shared", "-fPIC", "-o", str(self._library), str(source), "-ldl"],
@@ -108,16 +107,16 @@ class Clocks:
             check=False,
         )
         if done.returncode:
-            raise DfsError(f"the library that moves clocks cannot be compiled: {done.stderr.strip()}")
+            raise DfsError(f"cannot compile the clock library: {done.stderr.strip()}")
         for name in names:
             self.set(name, 0.0)
 
     def launcher(self, name: str) -> tuple[str, ...]:
-        """Return the words that start a command under the node's own clock."""
-        return ("/usr/bin/env", f"LD_PRELOAD={self._library}", f"{VARIABLE}={self._folder / name}")
+        """Return the command prefix that runs a process with the node's clock."""
+        return ("/usr/bin/env", f"LD_PRELOAD={self._library}", f"{VARIABLE}={self._directory / name}")
 
     def set(self, name: str, offset_s: float) -> None:
-        """Let the node's clock be so far ahead of the machine's (behind it, when negative) from now on."""
-        path = self._folder / name
+        """Set the offset of the node's clock from the system clock."""
+        path = self._directory / name
         with path.open("r+b" if path.exists() else "x+b") as file:
             file.write(_OFFSET.pack(round(offset_s * 1e9)))

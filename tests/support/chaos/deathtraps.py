@@ -1,8 +1,7 @@
-"""Let a chunk server die by SIGKILL at a named step of its work: before it, or when it is done and nobody knows yet.
+"""Crash points for chunk servers: SIGKILL the server immediately before or after a named step.
 
-Run as `python -m tests.support.chaos.deathtraps FOLDER dfs chunk --name c1`. A trap is a file in
-FOLDER; the first server
-that comes to its step takes the file away and dies, so each trap kills once.
+Usage: `python -m tests.support.chaos.deathtraps DIRECTORY dfs chunk --name c1`. A crash point is armed by a file in
+DIRECTORY. The first server to reach the step deletes the file and dies, so each crash point fires once.
 """
 
 from __future__ import annotations
@@ -49,54 +48,54 @@ COPY = ("copy made", "copy received", "replica read")
 MOMENTS = ("before", "after")
 
 
-def launcher(folder: Path) -> tuple[str, ...]:
-    """Return the words before a chunk server's command that let it fall into the traps in `folder`."""
-    return wrapped("tests.support.chaos.deathtraps", str(folder))
+def launcher(directory: Path) -> tuple[str, ...]:
+    """Return the command prefix that makes a chunk server honour the crash points in `directory`."""
+    return wrapped("tests.support.chaos.deathtraps", str(directory))
 
 
-class Traps:
-    """The traps of a cluster, as a test sets them."""
+class CrashPoints:
+    """The crash points of a cluster."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        folder.mkdir(exist_ok=True)
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        directory.mkdir(exist_ok=True)
 
     def set(self, moment: str, step: str) -> None:
-        """Let the first chunk server that comes there die."""
+        """Arm a crash point, which kills the first chunk server that reaches it."""
         assert moment in MOMENTS, moment
         assert step in _STEPS, step
         self._path(moment, step).touch()
 
-    def is_sprung(self, moment: str, step: str) -> bool:
+    def has_fired(self, moment: str, step: str) -> bool:
         return not self._path(moment, step).exists()
 
-    def fall(self, moment: str, step: str) -> None:
-        """Die here if a trap is set; for the server."""
+    def crash_if_armed(self, moment: str, step: str) -> None:
+        """Kill this process if the crash point is armed. Called in the chunk server."""
         with contextlib.suppress(FileNotFoundError):
-            self._path(moment, step).unlink()  # by one server alone
+            self._path(moment, step).unlink()  # succeeds in only one server
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _path(self, moment: str, step: str) -> Path:
-        return self._folder / f"{moment} {step}"
+        return self._directory / f"{moment} {step}"
 
 
-def _trapped(traps: Traps, step: str, method: Callable[..., Any]) -> Callable[..., Any]:
+def _trapped(crash_points: CrashPoints, step: str, method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def work(*given: Any, **named: Any) -> Any:
-        traps.fall("before", step)
+        crash_points.crash_if_armed("before", step)
         result = method(*given, **named)
-        traps.fall("after", step)
+        crash_points.crash_if_armed("after", step)
         return result
 
     return work
 
 
 def main() -> None:
-    """Run `dfs` with all traps in place."""
-    folder, *_ = words_before()
-    traps = Traps(Path(folder))
+    """Run `dfs` with all crash points installed."""
+    directory, *_ = words_before()
+    crash_points = CrashPoints(Path(directory))
     for step, (cls, name) in _STEPS.items():
-        setattr(cls, name, _trapped(traps, step, getattr(cls, name)))
+        setattr(cls, name, _trapped(crash_points, step, getattr(cls, name)))
     run_dfs()
 
 

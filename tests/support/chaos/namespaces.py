@@ -1,7 +1,7 @@
-"""A network of its own for a cluster under test: each node in a network namespace, links that can be cut one way.
+"""Run each node of a test cluster in its own network namespace, with support for one-way partitions.
 
-A cut gives the sender a wrong link address for its peer, for good: its packets leave and reach nobody, as behind a
-broken switch. Nobody gets an error, and the other direction works on. Needs root and Linux; `is_permitted` tells.
+A partition gives the sender a wrong, permanent ARP entry for its peer. Packets are then dropped silently, as by a
+faulty switch, and the other direction still works. Requires root; see `is_permitted`.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from types import TracebackType
 from dfs.chaos.journal import run_words
 from dfs.errors import DfsError
 
-NETWORK = "198.18.{}.{}"  # RFC 2544: for tests of networks, routed nowhere
-NOBODY = "02:00:00:00:00:01"  # a link address that no interface has
+NETWORK = "198.18.{}.{}"  # reserved for network tests by RFC 2544
+UNUSED_MAC = "02:00:00:00:00:01"  # a MAC address that no interface has
 COMMAND_TIMEOUT_S = 60.0
 
 _COUNTER = itertools.count(1)
 
 
 def is_permitted() -> bool:
-    """Whether this process may make namespaces and links."""
+    """Return whether this process may create network namespaces."""
     name = f"dfs-probe-{os.getpid()}"
     try:
         _ip("netns", "add", name)
@@ -36,12 +36,12 @@ def is_permitted() -> bool:
 
 
 class Namespaces:
-    """One bridge, one namespace for each of `names`; this process sits at the bridge. A context manager."""
+    """A context manager for one namespace per name, joined by a bridge through which this process reaches them."""
 
     def __init__(self, names: Sequence[str]) -> None:
-        self._tag = f"{os.getpid() % 0xFFFF:x}{next(_COUNTER) % 0xFFF:x}"  # names of links have 15 letters at most
+        self._tag = f"{os.getpid() % 0xFFFF:x}{next(_COUNTER) % 0xFFF:x}"  # interface names are limited to 15 bytes
         self._subnet = 0
-        self._claim: socket.socket | None = None  # on the subnet, as long as it is in use
+        self._claim: socket.socket | None = None  # reserves the subnet while it is open
         self.bridge = f"dfs{self._tag}"
         self._number = {name: number for number, name in enumerate(names, start=2)}
         self._cuts: list[tuple[str, str]] = []
@@ -66,24 +66,24 @@ class Namespaces:
         return NETWORK.format(self._subnet, self._number[name])
 
     def launcher(self, name: str) -> tuple[str, ...]:
-        """Return the words that start a command in the node's namespace."""
+        """Return the command prefix that runs a process in the node's namespace."""
         return ("/usr/bin/env", "ip", "netns", "exec", self._namespace(name))
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Let nothing that `sender` sends to `receiver` arrive from now on."""
+        """Drop all packets from `sender` to `receiver` until `heal` is called."""
         self._on(
-            sender, "neigh", "replace", self.address(receiver), "lladdr", NOBODY, "nud", "permanent", "dev", "eth0"
+            sender, "neigh", "replace", self.address(receiver), "lladdr", UNUSED_MAC, "nud", "permanent", "dev", "eth0"
         )
         self._cuts.append((sender, receiver))
 
     def heal(self) -> None:
-        """Mend all cuts."""
+        """Remove all partitions."""
         while self._cuts:
             sender, receiver = self._cuts.pop()
             self._on(sender, "neigh", "del", self.address(receiver), "dev", "eth0")
 
     def close(self) -> None:
-        """Remove everything; processes in the namespaces must have ended."""
+        """Remove the namespaces and interfaces. The processes in them must have exited."""
         for name, number in self._number.items():
             _ip("link", "del", f"d{self._tag}-{number}", must=False)
             _ip("netns", "del", self._namespace(name), must=False)
@@ -108,7 +108,7 @@ class Namespaces:
 
 
 def _claimed_subnet() -> tuple[int, socket.socket]:
-    """Return a number below 256 that no route of this machine uses, and what keeps other runs from drawing it, too."""
+    """Return an unused subnet number, and a socket that reserves it against concurrent runs."""
     for subnet in random.SystemRandom().sample(range(256), 256):
         claim = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         with contextlib.suppress(OSError):

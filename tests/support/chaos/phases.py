@@ -1,12 +1,11 @@
-"""Kill a leading master at a named phase of a client's call: before it is written, after it is committed, and so on.
+"""Kill the leader at a named phase of a client request, for example before the log write or after the commit.
 
-Hooks in the master's process see the phases pass; a file tells them where the leader is to die. A run in which nobody
-dies records which calls an operation consists of, and their phases.
+Hooks in the master's process observe the phases, and a file names the phase at which the leader must die. A run without
+a kill records the requests that make up an operation, and their phases.
 
-A master under watch runs as `python -m tests.support.chaos.phases FOLDER NAME … dfs master --name
-m1`. A phase is a line
-such as `CommitFile synced`; when an operation makes the same call again, `CommitFile#2 synced`; when a call leads to a
-second entry of the log, `OpenTail/2 synced`.
+Usage: `python -m tests.support.chaos.phases DIRECTORY NAME ... dfs master --name m1`. A phase is written as
+`CommitFile synced`. A second request of the same type is `CommitFile#2 synced`, and a request's second log entry is
+`OpenTail/2 synced`.
 """
 
 from __future__ import annotations
@@ -43,93 +42,93 @@ from dfs.raft.message_filter import MessageFilter
 from dfs.raft.wire import AppendReply
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 
-# What befalls a call that changes something, in this order, but that a follower may be faster than the own disk. What
-# happens between two of them happens in memory alone: a process that is killed there leaves what it left before.
-RECEIVED = "received"  # the leader has the request and has done nothing
-WRITING = "writing"  # the entry of the log was sent to the followers, and nothing of it is on the leader's disk
-TORN = "torn"  # half of it is written
-SYNCED = "synced"  # it is on the leader's disk, and the leader has not noticed
-FOLLOWED = "followed"  # a follower says that it has it, and the leader has not counted that
-APPLIED = "applied"  # committed, and done in the leader's state; no answer is sent
-ANSWERED = "answered"  # the answer is sent, and may have arrived
+# The phases of a write request in order, except that a follower may be faster than the leader's disk. Only memory
+# changes between two phases, so a kill there is equivalent to a kill at the previous phase.
+RECEIVED = "received"  # the leader has received the request and not processed it
+WRITING = "writing"  # the log entry has been sent to the followers but not written to the leader's disk
+TORN = "torn"  # half of the entry is written
+SYNCED = "synced"  # the entry is on the leader's disk, but the leader has not processed the completion
+FOLLOWED = "followed"  # a follower has acknowledged the entry, but the leader has not processed the acknowledgement
+APPLIED = "applied"  # the entry is committed and applied, but no reply has been sent
+ANSWERED = "answered"  # the reply has been sent and may have arrived
 CHANGE = (RECEIVED, WRITING, TORN, SYNCED, FOLLOWED, APPLIED, ANSWERED)
-NOT_A_CLIENTS = (ChunkReport, GetClusterStatus, GetMasterStatus, Heartbeat, Ping, RegisterServer, TailReport)
+NOT_FROM_CLIENTS = (ChunkReport, GetClusterStatus, GetMasterStatus, Heartbeat, Ping, RegisterServer, TailReport)
 _ARMED, _TRACE, _HIT = "armed", "trace", "hit"
 
 
 class Phases:
-    """The test's side: arms the masters of one cluster, one operation at a time."""
+    """The test's interface to the hooks: arms the masters of one cluster for one operation at a time."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._run = 0
-        folder.mkdir()
+        directory.mkdir()
 
     def launchers(self, masters: Sequence[str]) -> dict[str, tuple[str, ...]]:
-        """Return the words before the command of each master that put it under watch."""
-        return {name: wrapped("tests.support.chaos.phases", str(self._folder), name) for name in masters}
+        """Return the command prefix for each master that installs the hooks."""
+        return {name: wrapped("tests.support.chaos.phases", str(self._directory), name) for name in masters}
 
     @contextlib.contextmanager
-    def watched(self, deadly: str = "") -> Iterator[None]:
-        """Record the phases of the calls made in the block; the first leader that comes to `deadly` dies there."""
+    def watched(self, kill_at: str = "") -> Iterator[None]:
+        """Record the phases of the requests made in the block, and kill the first leader to reach `kill_at`."""
         self._run += 1
-        self._write(f"{self._run} {deadly}")
+        self._write(f"{self._run} {kill_at}")
         try:
             yield
         finally:
             self._write("")
 
     def seen(self) -> list[str]:
-        """Return the phases of the latest block in their order, those at a second leader too."""
-        path = self._folder / f"{_TRACE}-{self._run}"
+        """Return the phases recorded in the latest block, in order, including those at a new leader."""
+        path = self._directory / f"{_TRACE}-{self._run}"
         return path.read_text(encoding="utf-8").splitlines() if path.exists() else []
 
     def victim(self) -> str:
-        """Return the master that died in the latest block; '' when none did."""
-        path = self._folder / f"{_HIT}-{self._run}"
+        """Return the master that was killed in the latest block, or an empty string."""
+        path = self._directory / f"{_HIT}-{self._run}"
         return path.read_text(encoding="utf-8") if path.exists() else ""
 
     def _write(self, text: str) -> None:
-        draft = self._folder / "draft"
+        draft = self._directory / "draft"
         draft.write_text(text, encoding="utf-8")
-        draft.replace(self._folder / _ARMED)
+        draft.replace(self._directory / _ARMED)
 
 
 @dataclass(eq=False)
 class _Call:
-    """One call of a client at this master, or one log entry of it."""
+    """A client request at this master, or one of its log entries."""
 
     label: str
     run: str
-    deadly: str
+    kill_at: str
     passed: set[str] = field(default_factory=set)
-    entries: int = 0  # of the log
+    entries: int = 0  # log entries proposed so far
 
     def next_entry(self) -> _Call:
-        """Return the call itself for its first entry of the log, a part of it for each further one."""
+        """Return this object for the request's first log entry, and a new one for each later entry."""
         self.entries += 1
-        return self if self.entries == 1 else _Call(f"{self.label}/{self.entries}", self.run, self.deadly)
+        return self if self.entries == 1 else _Call(f"{self.label}/{self.entries}", self.run, self.kill_at)
 
 
 _CALL: ContextVar[_Call | None] = ContextVar("_CALL", default=None)
 
 
-class Watch:
-    """The master's side: hooks around what a call passes through. Calls of chunk servers and looks are left alone."""
+class Hooks:
+    """The hooks in the master's process. Requests from chunk servers and status queries are ignored."""
 
-    def __init__(self, folder: Path, name: str) -> None:
-        self._folder, self._name = folder, name
-        self._counts: Counter[tuple[str, str]] = Counter()  # (run, call): how many of it
-        self._commands: dict[bytes, _Call] = {}  # proposed by a call that is watched
-        self._indexes: dict[int, _Call] = {}  # log index: whose entry it is
-        self._unanswered: dict[tuple[str, int], _Call] = {}  # by the peer and its number of the request
+    def __init__(self, directory: Path, name: str) -> None:
+        self._directory, self._name = directory, name
+        self._counts: Counter[tuple[str, str]] = Counter()  # requests by (run, message type)
+        self._commands: dict[bytes, _Call] = {}  # by proposed command
+        self._indexes: dict[int, _Call] = {}  # by log index
+        self._unanswered: dict[tuple[str, int], _Call] = {}  # by peer and request ID
 
     def begin(self, message: Message) -> _Call | None:
-        """Return the call that a message begins; None when nobody watches, or it is nobody's."""
-        if isinstance(message, NOT_A_CLIENTS):
+        """Start tracking a request; return None if the hooks are not armed or it is not a client request."""
+        if isinstance(message, NOT_FROM_CLIENTS):
             return None
         try:
-            run, _, deadly = (self._folder / _ARMED).read_text(encoding="utf-8").partition(" ")
+            run, _, kill_at = (self._directory / _ARMED).read_text(encoding="utf-8").partition(" ")
         except FileNotFoundError:
             return None
         if not run:
@@ -137,37 +136,37 @@ class Watch:
         kind = type(message).__name__
         self._counts[run, kind] += 1
         count = self._counts[run, kind]
-        return _Call(kind if count == 1 else f"{kind}#{count}", run, deadly)
+        return _Call(kind if count == 1 else f"{kind}#{count}", run, kill_at)
 
     def passes(self, call: _Call | None, stage: str) -> None:
-        """Note that a call came to a stage; die when it is the one."""
+        """Record that a request has reached a phase, and die if that phase is the armed one."""
         if call is None or stage in call.passed:
             return
         call.passed.add(stage)
         phase = f"{call.label} {stage}"
         self._append(f"{_TRACE}-{call.run}", phase + "\n")
-        if phase == call.deadly:
+        if phase == call.kill_at:
             self.die(call)
 
     def die(self, call: _Call) -> None:
-        """End this process as kill -9 does, unless another leader has died in this run already."""
+        """SIGKILL this process, unless another leader has already been killed in this run."""
         with contextlib.suppress(FileExistsError):
-            fd = os.open(self._folder / f"{_HIT}-{call.run}", os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
+            fd = os.open(self._directory / f"{_HIT}-{call.run}", os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
             os.write(fd, self._name.encode())
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _append(self, name: str, text: str) -> None:
-        fd = os.open(self._folder / name, os.O_CREAT | os.O_APPEND | os.O_WRONLY, 0o600)
+        fd = os.open(self._directory / name, os.O_CREAT | os.O_APPEND | os.O_WRONLY, 0o600)
         os.write(fd, text.encode())
         os.close(fd)
 
     def call_in(self, data: bytes) -> _Call | None:
-        """Return the watched call whose command is among these bytes."""
+        """Return the tracked request whose command occurs in `data`."""
         return next((call for command, call in tuple(self._commands.items()) if command in data), None)
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Watch this process as long as the block lasts."""
+        """Install the hooks for the duration of the block."""
         with contextlib.ExitStack() as stack:
             for owner, name, hook in (
                 (MasterService, "handle", self._handle(MasterService.handle)),
@@ -181,19 +180,19 @@ class Watch:
                 stack.enter_context(mock.patch.object(owner, name, hook))
             yield
 
-    # --- hooks, each around the method of its name
+    # --- hooks; each wraps the method that it is named after
 
     def _handle(self, handle: Any) -> Any:
         async def hook(service: MasterService, message: Message, context: Any) -> Message:
             call = self.begin(message) if service.leadership.is_leader else None
-            _CALL.set(call)  # a call that is answered in the step of the loop that took it in has no context of its own
+            _CALL.set(call)  # always set: a request that is handled inline shares the previous request's context
             if call is not None:
                 self._unanswered[context.peer, context.request_id] = call
             self.passes(call, RECEIVED)
             try:
                 reply: Message = await handle(service, message, context)
             except DfsError:
-                self._unanswered.pop((context.peer, context.request_id), None)  # it goes to another master, or ends
+                self._unanswered.pop((context.peer, context.request_id), None)  # the request is redirected or fails
                 raise
             return reply
 
@@ -229,7 +228,7 @@ class Watch:
             call = self.call_in(data)
             self.passes(call, WRITING)
             if call is not None and TORN not in call.passed:
-                if call.deadly == f"{call.label} {TORN}":
+                if call.kill_at == f"{call.label} {TORN}":
                     raft_journal.write_all(journal._fd, data[: len(data) // 2], journal._offset)
                 self.passes(call, TORN)
             write(journal, data)
@@ -256,9 +255,9 @@ class Watch:
 
 
 def main() -> None:
-    """Run `dfs` under watch."""
-    folder, name, *_ = words_before()
-    with Watch(Path(folder), name).installed():
+    """Run `dfs` with the hooks installed."""
+    directory, name, *_ = words_before()
+    with Hooks(Path(directory), name).installed():
         run_dfs()
 
 

@@ -1,7 +1,7 @@
-"""Run chaos without mercy against clusters of its own: `python -m tests.support.chaos.run --seed 1 --minutes 4`.
+"""Run chaos tests on temporary clusters: `python -m tests.support.chaos.run --seed 1 --minutes 4`.
 
-Their links, disks and clocks can be broken, too, and the bounds for users' clusters do not hold. dfs.chaos performs and
-judges the runs.
+Unlike `dfs chaos`, these runs also inject network, disk and clock faults, and have no safety limits. dfs.chaos executes
+and checks them.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ import msgspec
 
 from dfs import __version__
 from dfs.chaos.clients import Clients, Load
-from dfs.chaos.guard import ClusterView, troubles
+from dfs.chaos.guard import ClusterView, health_problems
 from dfs.chaos.journal import Head, Journal
 from dfs.chaos.report import About, Report, lines, write
-from dfs.chaos.run import ChaosRun, Watch
+from dfs.chaos.run import ChaosRun, Monitor
 from dfs.chaos.scenario import Fault, plan_faults
 from dfs.chaos.session import conclude
 from dfs.clock import SYSTEM_CLOCK
@@ -36,34 +36,34 @@ from tests.support.chaos.sabotage import SMALL_PAGES, launcher
 from tests.support.chaos.small_disks import SmallDisks
 
 NODES = ("m1", "m2", "m3", "c1", "c2", "c3", "c4")
-CHUNK_SIZE = 128 * 1024  # bytes: the larger files of a run have three chunks
-SETTINGS = {"replicas_min": "2"}  # one replica alone may be where the next fault strikes: no read could be promised
-CALL_TIMEOUT_S = 8.0  # a client's patience with one call
+CHUNK_SIZE = 128 * 1024  # bytes; the workload's largest files have three chunks
+SETTINGS = {"replicas_min": "2"}  # the next fault could hit a sole replica, and reads would then fail legitimately
+CALL_TIMEOUT_S = 8.0
 LOAD = Load(think_s=0.01, copy_s=0.1, record_size=1000)
-LASTS_S, CALM_S = (0.5, 4.0), (0.5, 3.0)  # of random faults: most of the time something is broken
-KEPT = Path("build")  # where the logs of broken runs go
+LASTS_S, PAUSE_S = (0.5, 4.0), (0.5, 3.0)  # duration of a fault and of the pause after it: a fault is usually active
+KEPT = Path("build")  # receives the reports and logs of failed runs
 
 
-class Merciless(ChaosRun):
-    """A run that nothing stops; a fault only waits while those whom it would hit are away already."""
+class UnrestrictedRun(ChaosRun):
+    """A run without safety limits. A fault is only delayed while one of its targets has another fault."""
 
     recovery_s = 60.0
 
-    def alarm(self, view: ClusterView) -> str:
+    def reason_to_abort(self, view: ClusterView) -> str:
         return ""
 
-    def objection(self, view: ClusterView, fault: Fault, targets: Sequence[str]) -> str:
-        return "others are away" if self.away & set(targets) else ""
+    def reason_to_delay(self, view: ClusterView, fault: Fault, targets: Sequence[str]) -> str:
+        return "a target already has a fault" if self.faulted & set(targets) else ""
 
-    def troubles(self, view: ClusterView, away: Collection[str] = ()) -> list[str]:
-        return troubles(replace(view, under_replicated=0), away)  # repair may take longer than a run
+    def health_problems(self, view: ClusterView, faulted: Collection[str] = ()) -> list[str]:
+        return health_problems(replace(view, under_replicated=0), faulted)  # repair may take longer than a run
 
 
 def run_chaos(
     seed: int,
     duration_s: float,
     *,
-    folder: Path | None = None,
+    directory: Path | None = None,
     plan: Sequence[Fault] | None = None,
     means: Collection[str] = (),
     without: str = "",
@@ -71,31 +71,31 @@ def run_chaos(
     load: Load = LOAD,
     keep: Path | None = None,
 ) -> Report:
-    """Run one seed against a cluster that is made for it; `means` as in `faults.MEANS`.
+    """Run one seed on a new cluster. `means` selects the optional fault categories in `faults.MEANS`.
 
-    Faults of `plan` for which there is no time within `duration_s` are left out; a busy machine may take `late_s` more.
-    `without` takes a safety out of all daemons or clients (tests.support.chaos.sabotage), to see that it is missed.
-    `keep`: where the report and the logs of the daemons go when the run is not clean.
+    Faults in `plan` that do not fit in `duration_s` plus `late_s` are skipped. `without` names a safety mechanism to
+    disable (see tests.support.chaos.sabotage), to show that the checks notice. If the run is not clean, the report and
+    the daemon logs are saved in `keep`.
     """
     if plan is None:
         kinds = faults.kinds(("processes", *means))
-        plan = plan_faults(seed, duration_s, kinds.values(), LASTS_S, calm_s=CALM_S)
+        plan = plan_faults(seed, duration_s, kinds.values(), LASTS_S, pause_s=PAUSE_S)
     with contextlib.ExitStack() as stack:
-        folder = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dfs-chaos-")))
-        cluster, things = _set_up(stack, folder, means, without)
+        directory = directory or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dfs-chaos-")))
+        cluster, injectors = _set_up(stack, directory, means, without)
         config, begun_ms = cluster.config, SYSTEM_CLOCK.wall_ms()
         head = Head(f"seed-{seed}", config.name, (), str(config.source), begun_ms)
-        journal = Journal.begin(folder / "undo", head)  # stays empty: the cluster ends with this process
+        journal = Journal.begin(directory / "undo", head)  # stays empty, as the cluster does not outlive this process
         stack.callback(journal.close)
-        nodes = faults.nodes_of(cluster, things, seed)
-        run = Merciless(
+        nodes = faults.nodes_of(cluster, injectors, seed)
+        run = UnrestrictedRun(
             nodes, plan, duration_s, len(nodes), journal=journal, say=lambda _at_s, _words: None, late_s=late_s
         )
         about = About(head.run_id, config.name, True, seed, begun_ms, __version__, f"make chaos SEED={seed} MINUTES=1")
         clients = Clients(lambda: cluster.client(timeout_s=CALL_TIMEOUT_S), "/chaos", seed, duration_s, load)
-        with Watch(config) as watch, clients:
-            story = run.perform(clients, watch)
-            report = conclude(about, clients, story, faults.TAKES_THE_QUORUM)
+        with Monitor(config) as monitor, clients:
+            story = run.perform(clients, monitor)
+            report = conclude(about, clients, story, faults.LOSES_QUORUM)
         if keep is not None and report.outcome != "clean":
             write(keep, report, story, clients.history.timed)
             for name in NODES:
@@ -104,32 +104,32 @@ def run_chaos(
 
 
 def _set_up(
-    stack: contextlib.ExitStack, folder: Path, means: Collection[str], without: str
+    stack: contextlib.ExitStack, directory: Path, means: Collection[str], without: str
 ) -> tuple[ClusterUnderTest, Means]:
-    """Start a cluster that can be broken by these means; `stack` ends all of it."""
-    things = Means()
+    """Start a cluster that supports these fault categories, and register its cleanup with `stack`."""
+    injectors = Means()
     if "network" in means:
-        things.network = stack.enter_context(Namespaces(NODES))
+        injectors.network = stack.enter_context(Namespaces(NODES))
     if "disks" in means:
-        things.disks = stack.enter_context(SmallDisks([folder / "cluster" / name for name in NODES]))
+        injectors.disks = stack.enter_context(SmallDisks([directory / "cluster" / name for name in NODES]))
     if "clocks" in means:
-        (folder / "clocks").mkdir()
-        things.clocks = Clocks(folder / "clocks", NODES)
+        (directory / "clocks").mkdir()
+        injectors.clocks = Clocks(directory / "clocks", NODES)
     if without in sabotage.OF_CLIENTS:
         stack.enter_context(sabotage.without(without))
     launchers = {}
     for name in NODES:
-        deeds = [SMALL_PAGES] if name.startswith("m") else []
-        deeds += [without] if without and without not in sabotage.OF_CLIENTS else []
-        words = things.network.launcher(name) if things.network else ()
-        launchers[name] = (*words, *(things.clocks.launcher(name) if things.clocks else ()), *launcher(*deeds))
-    hosts = {name: things.network.address(name) for name in NODES} if things.network else None
-    cluster = ClusterUnderTest(folder, chunk_size=CHUNK_SIZE, settings=SETTINGS, hosts=hosts, launchers=launchers)
-    return stack.enter_context(cluster), things
+        actions = [SMALL_PAGES] if name.startswith("m") else []
+        actions += [without] if without and without not in sabotage.OF_CLIENTS else []
+        words = injectors.network.launcher(name) if injectors.network else ()
+        launchers[name] = (*words, *(injectors.clocks.launcher(name) if injectors.clocks else ()), *launcher(*actions))
+    hosts = {name: injectors.network.address(name) for name in NODES} if injectors.network else None
+    cluster = ClusterUnderTest(directory, chunk_size=CHUNK_SIZE, settings=SETTINGS, hosts=hosts, launchers=launchers)
+    return stack.enter_context(cluster), injectors
 
 
 def possible_means() -> tuple[str, ...]:
-    """Return what can be broken on this machine beside processes, and say what cannot."""
+    """Return the optional fault categories that this machine supports, and print the others."""
     needs: dict[str, tuple[Callable[[], bool], str]] = {
         "network": (namespaces.is_permitted, "root, iproute2 and network namespaces"),
         "disks": (small_disks.is_permitted, "root, loop devices and ext4"),
@@ -137,18 +137,18 @@ def possible_means() -> tuple[str, ...]:
     }
     found = tuple(mean for mean, (is_possible, _) in needs.items() if is_possible())
     for mean in needs.keys() - set(found):
-        print(f"no faults of {mean} in this run: that needs {needs[mean][1]}")
+        print(f"skipping faults of category {mean}: they require {needs[mean][1]}")
     return found
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run seeds until the time is over, print each report; the exit code is 1 when one is not clean."""
+    """Run consecutive seeds until the time is up, printing each report. Return 1 if any run is not clean."""
     parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.run", description=__doc__)
-    parser.add_argument("--seed", type=int, default=1, help="the first seed; the others follow it")
-    parser.add_argument("--seconds", type=float, default=30.0, help="of one run")
-    parser.add_argument("--minutes", type=float, default=0.0, help="go on with further seeds for so long")
-    parser.add_argument("--processes-only", action="store_true", help="leave links, disks and clocks alone")
-    parser.add_argument("--json", type=Path, help="write all reports into this file, a line each")
+    parser.add_argument("--seed", type=int, default=1, help="the first seed")
+    parser.add_argument("--seconds", type=float, default=30.0, help="duration of each run")
+    parser.add_argument("--minutes", type=float, default=0.0, help="keep running further seeds for this long")
+    parser.add_argument("--processes-only", action="store_true", help="skip network, disk and clock faults")
+    parser.add_argument("--json", type=Path, help="append each report to this file as a JSON line")
     given = parser.parse_args(arguments)
     means = () if given.processes_only else possible_means()
     end_s, seed, is_clean = time.monotonic() + 60 * given.minutes, given.seed, True
@@ -168,5 +168,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # by way of what takes its clusters away
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # unwind the stack, so that the cluster is cleaned up
     sys.exit(main())

@@ -1,8 +1,7 @@
-"""Start a daemon with one of its safeties taken out: a chaos run against it must find a broken promise.
+"""Seeded bugs: run a daemon with a safety mechanism disabled, to show that the chaos checks detect the result.
 
-A judge that never calls anything broken proves nothing. Run as
-`python -m tests.support.chaos.sabotage DEED … dfs master --name m1`; what stands between the deeds
-and `dfs` is left out.
+Usage: `python -m tests.support.chaos.sabotage PATCH ... dfs master --name m1`. Arguments between the patch names and
+`dfs` are ignored.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ from dfs.raft import journal
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 
 SMALL_PAGES = "small_pages"
-PAGE_PAUSE_S = 0.05  # between two pages of a file, so that somebody surely writes it anew meanwhile
-LATE_S = 1.0  # how long a lying disk holds back what it called durable
+PAGE_PAUSE_S = 0.05  # delay between two Locate pages, so that the file is likely to be replaced in between
+LATE_S = 1.0  # how long a write that was reported as durable is withheld
 
 
 def _fsync_gate() -> contextlib.AbstractContextManager[Any]:
-    """Acknowledge journal records before they are on disk: they are written a second later."""
+    """Acknowledge journal records immediately but write them a second later."""
     waiting: deque[tuple[float, Any, bytes, int]] = deque()
     write = journal.write_all
 
@@ -51,7 +50,7 @@ def _fsync_gate() -> contextlib.AbstractContextManager[Any]:
             time.sleep(LATE_S / 20)
 
     def pretend(fd: int, data: bytes, offset: int) -> None:
-        if offset == 0:  # the head of a segment: without it a master would notice at once
+        if offset == 0:  # a master would immediately notice a missing segment header
             write(fd, data, offset)
             return
         waiting.append((time.monotonic() + LATE_S, os.dup(fd), bytes(data), offset))  # its segment may be closed
@@ -61,7 +60,7 @@ def _fsync_gate() -> contextlib.AbstractContextManager[Any]:
 
 
 def _read_barrier() -> contextlib.AbstractContextManager[Any]:
-    """Answer reads of names and places from the local state, whoever leads."""
+    """Serve metadata reads from the local state without confirming leadership (no ReadIndex)."""
     wait = ReadIndexQueue.wait
 
     def answer(
@@ -80,12 +79,12 @@ def _read_barrier() -> contextlib.AbstractContextManager[Any]:
 
 
 def _session_dedupe() -> contextlib.AbstractContextManager[Any]:
-    """Apply a resent call again."""
+    """Apply a retried call a second time."""
     return mock.patch.object(MasterState, "_apply_once", lambda self, *call: self._run(*call))
 
 
 def _block_checksums() -> contextlib.AbstractContextManager[Any]:
-    """Believe any bytes that a chunk server sends; for clients."""
+    """Skip checksum verification in the client."""
     stack = contextlib.ExitStack()
     for module, name in (
         (read_requests, "first_bad_block"),
@@ -97,12 +96,12 @@ def _block_checksums() -> contextlib.AbstractContextManager[Any]:
 
 
 def _sealing_fence() -> contextlib.AbstractContextManager[Any]:
-    """Tell a master how long a tail is, and go on appending to it."""
+    """Report a tail's length for sealing but keep accepting appends to it."""
     return mock.patch.multiple(OpenTail, fence=lambda self: self.durable, end=lambda _self: None)
 
 
 def _version_pin() -> contextlib.AbstractContextManager[Any]:
-    """Locate the next page of a file whatever version of it the reader began with, and not too soon."""
+    """Serve later Locate pages after a delay, ignoring the file version that the reader started with."""
     extents, handle = MasterState.extents, MasterService.handle
 
     def unpinned(self: MasterState, path: str, first_extent: int, count: int, _version: int) -> ExtentsView:
@@ -120,7 +119,7 @@ def _version_pin() -> contextlib.AbstractContextManager[Any]:
 
 
 def _small_pages() -> contextlib.AbstractContextManager[Any]:
-    """No safety: tell readers one extent at a time, so that files of a test have many pages."""
+    """Return one extent per Locate page, so that small files have several pages. This is not a bug."""
     extents = MasterState.extents
 
     def only_one(self: MasterState, path: str, first_extent: int, _count: int, version: int) -> ExtentsView:
@@ -139,24 +138,24 @@ _SAFETIES: dict[str, Callable[[], contextlib.AbstractContextManager[Any]]] = {
 }
 SAFETIES = tuple(_SAFETIES)
 OF_CLIENTS = frozenset({"block_checksums"})
-_DEEDS = {**_SAFETIES, SMALL_PAGES: _small_pages}
+_PATCHES = {**_SAFETIES, SMALL_PAGES: _small_pages}
 
 
-def without(deed: str) -> contextlib.AbstractContextManager[Any]:
-    """Do without a safety in this process, of a daemon or of the clients, as long as the `with` block lasts."""
-    return _DEEDS[deed]()
+def without(action: str) -> contextlib.AbstractContextManager[Any]:
+    """Return a context manager that applies the named patch to this process."""
+    return _PATCHES[action]()
 
 
-def launcher(*deeds: str) -> tuple[str, ...]:
-    """Return the words before a daemon's command that do this to it."""
-    return wrapped("tests.support.chaos.sabotage", *deeds) if deeds else ()
+def launcher(*actions: str) -> tuple[str, ...]:
+    """Return the command prefix that runs a daemon with the named patches."""
+    return wrapped("tests.support.chaos.sabotage", *actions) if actions else ()
 
 
 def main() -> None:
-    """Run `dfs` without what the words before it name."""
+    """Run `dfs` with the patches named in the arguments before it."""
     with contextlib.ExitStack() as stack:
-        for deed in itertools.takewhile(_DEEDS.__contains__, words_before()):
-            stack.enter_context(without(deed))
+        for action in itertools.takewhile(_PATCHES.__contains__, words_before()):
+            stack.enter_context(without(action))
         run_dfs()
 
 

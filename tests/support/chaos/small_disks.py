@@ -1,9 +1,9 @@
-"""Small disks of their own for the nodes of a cluster under test, which can be filled, fail, and lose their power.
+"""Small disks for the nodes of a test cluster, to simulate full disks, I/O errors and power failures.
 
-Each node's folder gets a file system in an image. Needs root, Linux, loop devices and ext4.
+Each node's directory gets its own ext4 file system on a loop device, which requires root.
 
-`cut_power` is the kernel's own switch for tests of crashes (EXT4_IOC_SHUTDOWN, as in xfstests): from that moment every
-call on the disk is an error (EIO), and when it is mounted again it holds what had been synced and nothing else.
+`cut_power` uses EXT4_IOC_SHUTDOWN, as xfstests does: all further I/O fails with EIO, and after a remount the file
+system contains only what had been synced.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from dfs.chaos.journal import run_words
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 
-SIZE_MIB = 256  # of one disk; taken only as far as it is used
-UNMOUNT_S = 20.0  # how long somebody may still look into a disk that is to be unmounted
+SIZE_MIB = 256  # per disk; the image is sparse
+UNMOUNT_S = 20.0  # how long to retry unmounting a busy disk
 MEMORY = Path("/dev/shm")
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN
-_WITHOUT_A_LOG_FLUSH = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: what is not on disk yet never comes there
+_WITHOUT_A_LOG_FLUSH = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: discard everything that is not on disk yet
 
 
 def is_permitted() -> bool:
-    """Whether this process may mount such disks and cut their power."""
-    with tempfile.TemporaryDirectory(prefix="dfs-probe-") as folder:
-        disk = Path(folder) / "disk"  # what is above it is mounted anew, too: that must not be a folder of others
+    """Return whether this process may mount such disks and shut them down."""
+    with tempfile.TemporaryDirectory(prefix="dfs-probe-") as directory:
+        disk = Path(directory) / "disk"  # the parent gets bind-mounted, so it must be a private directory
         try:
             with SmallDisks([disk]) as disks:
                 disks.cut_power(disk)
@@ -43,10 +43,10 @@ def is_permitted() -> bool:
 
 
 class SmallDisks:
-    """A disk over each of `folders`, which are made; a context manager that unmounts and removes them."""
+    """A context manager that creates each of `directories` and mounts a new disk on it."""
 
-    def __init__(self, folders: Sequence[Path]) -> None:
-        self._folders = folders
+    def __init__(self, directories: Sequence[Path]) -> None:
+        self._directories = directories
         self._images: dict[Path, Path] = {}
         self._mounted: set[Path] = set()
         self._shared: list[Path] = []
@@ -55,15 +55,15 @@ class SmallDisks:
     def __enter__(self) -> SmallDisks:
         self._store = Path(tempfile.mkdtemp(prefix="dfs-disks-", dir=MEMORY if MEMORY.is_dir() else None))
         try:
-            for parent in {folder.parent for folder in self._folders}:
+            for parent in {directory.parent for directory in self._directories}:
                 self._share(parent)
-            for number, folder in enumerate(self._folders):
-                folder.mkdir(parents=True, exist_ok=True)
-                image = self._images[folder] = self._store / str(number)
+            for number, directory in enumerate(self._directories):
+                directory.mkdir(parents=True, exist_ok=True)
+                image = self._images[directory] = self._store / str(number)
                 with image.open("wb") as file:
                     file.truncate(SIZE_MIB << 20)
                 run_words(("mkfs.ext4", "-q", "-F", "-m", "0", str(image)))
-                self._mount(folder)
+                self._mount(directory)
         except BaseException:
             self.close()
             raise
@@ -72,32 +72,32 @@ class SmallDisks:
     def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
         self.close()
 
-    def cut_power(self, folder: Path) -> None:
-        """Let every call on this disk fail from now on; what was not synced is lost."""
-        descriptor = os.open(folder, os.O_RDONLY)
+    def cut_power(self, directory: Path) -> None:
+        """Fail all further I/O on this disk and discard unsynced writes."""
+        descriptor = os.open(directory, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, _SHUTDOWN, struct.pack("I", _WITHOUT_A_LOG_FLUSH))
         finally:
             os.close(descriptor)
 
-    def restore_power(self, folder: Path) -> None:
-        """Mount it again, as after a crash. Its users must have ended."""
+    def restore_power(self, directory: Path) -> None:
+        """Remount the disk, as after a crash. The processes that used it must have exited."""
         deadline = Deadline.after(UNMOUNT_S)
         while True:
             try:
-                run_words(("umount", str(folder)))
+                run_words(("umount", str(directory)))
                 break
             except DfsError:
                 if deadline.has_passed:
                     raise
                 time.sleep(0.05)
-        self._mounted.discard(folder)
-        self._mount(folder)
+        self._mounted.discard(directory)
+        self._mount(directory)
 
     def _share(self, parent: Path) -> None:
-        """Let what is unmounted below `parent` be unmounted for processes in namespaces, too (`ip netns exec`).
+        """Make `parent` a shared mount, so that unmounts below it propagate to processes under `ip netns exec`.
 
-        A disk that any of them still saw would not be mounted anew, but would stay the one that has no power.
+        If another mount namespace kept a disk mounted, remounting it would reuse the shut-down superblock.
         """
         parent.mkdir(parents=True, exist_ok=True)
         run_words(("mount", "--bind", str(parent), str(parent)))
@@ -105,13 +105,13 @@ class SmallDisks:
         run_words(("mount", "--make-private", str(parent)))
         run_words(("mount", "--make-shared", str(parent)))
 
-    def _mount(self, folder: Path) -> None:
-        run_words(("mount", "-t", "ext4", "-o", "loop,discard", str(self._images[folder]), str(folder)))
-        self._mounted.add(folder)
-        folder.chmod(0o700)
+    def _mount(self, directory: Path) -> None:
+        run_words(("mount", "-t", "ext4", "-o", "loop,discard", str(self._images[directory]), str(directory)))
+        self._mounted.add(directory)
+        directory.chmod(0o700)
 
     def close(self) -> None:
-        """Unmount all, whoever still uses them, and forget their bytes."""
+        """Lazily unmount all disks and delete their images."""
         while self._mounted:
             with contextlib.suppress(DfsError):
                 run_words(("umount", "--lazy", str(self._mounted.pop())))

@@ -1,4 +1,4 @@
-"""Does the undo journal survive whoever writes it: torn lines, a dead owner, steps undone twice?"""
+"""The undo journal tolerates torn lines, a killed owner, a full disk and repeated steps."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dfs.chaos.journal import (
     undo_all,
     unfinished,
 )
-from dfs.chaos.nodes import Node, Way
+from dfs.chaos.nodes import Injector, Node
 from dfs.chaos.run import ChaosRun
 from dfs.chaos.scenario import KINDS, Action, Fault
 from dfs.errors import ConfigError, Conflict
@@ -33,7 +33,7 @@ from dfs.errors import ConfigError, Conflict
 HEAD = Head("run-1", "test", ("127.0.0.1:1",), "/etc/cluster.ini", 5)
 
 
-def test_what_was_not_undone_is_found_again(tmp_path: Path) -> None:
+def test_pending_steps_survive_reopening(tmp_path: Path) -> None:
     journal = Journal.begin(tmp_path, HEAD)
     steps: list[Step] = [
         StartNode("m1", "/etc/cluster.ini"),
@@ -51,7 +51,7 @@ def test_what_was_not_undone_is_found_again(tmp_path: Path) -> None:
     assert (found.head, found.steps, found.is_alive) == (HEAD, (steps[0], steps[2]), False)
     assert found.path.stat().st_mode & 0o077 == 0
     again = Journal.resume(found.path)
-    assert [step for _, step in again.steps] == [steps[2], steps[0]], "the latest first"
+    assert [step for _, step in again.steps] == [steps[2], steps[0]], "newest first"
     assert again.add(RemoveFile("/x")) not in numbers
     again.close()
 
@@ -64,8 +64,8 @@ def test_a_finished_run_leaves_no_journal(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_every_prefix_of_a_journal_is_understood(tmp_path: Path) -> None:
-    """A crash may cut the file anywhere: a step is there wholly or it never struck."""
+def test_every_prefix_of_a_journal_is_readable(tmp_path: Path) -> None:
+    """A crash may truncate the file anywhere. An incomplete step belongs to a fault that was never injected."""
     journal = Journal.begin(tmp_path, HEAD)
     head_size = journal.path.stat().st_size
     sizes = []
@@ -83,7 +83,7 @@ def test_every_prefix_of_a_journal_is_understood(tmp_path: Path) -> None:
         resumed.add(RemoveFile("/later"))
         resumed.close()
         (found,) = unfinished(path.parent)
-        assert found.steps[-1] == RemoveFile("/later"), "what comes after a torn line is not glued to it"
+        assert found.steps[-1] == RemoveFile("/later"), "a torn line does not corrupt the next one"
         path.unlink()
     journal.close()
 
@@ -91,7 +91,7 @@ def test_every_prefix_of_a_journal_is_understood(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"{}\n", b'{"type":"done","number":1}\n', b"\xff\xfe\n", b'{"type":"head"}\n']
 )
-def test_a_damaged_journal_is_told_and_never_guessed(content: bytes, tmp_path: Path) -> None:
+def test_corrupt_undo_journal_is_an_error(content: bytes, tmp_path: Path) -> None:
     (tmp_path / "x.undo").write_bytes(content)
     with pytest.raises(ConfigError, match="undo journal"):
         unfinished(tmp_path)
@@ -109,27 +109,25 @@ def test_a_step_is_on_disk_before_add_returns_even_if_its_owner_is_killed(tmp_pa
     assert (found.steps, found.is_alive) == ((RemoveFile("/x"),), False)
 
 
-def test_undoing_goes_on_after_a_failure_and_keeps_what_failed(tmp_path: Path) -> None:
+def test_undo_continues_after_a_failure_and_keeps_the_failed_step(tmp_path: Path) -> None:
     filler = tmp_path / "filler"
     filler.write_bytes(b"x")
     journal = Journal.begin(tmp_path / "state", HEAD)
     journal.add(RemoveFile(str(filler)))
     journal.add(RunCommand("c1", ("false",)))
-    journal.add(ResumeProcess("c2", os.getpid(), 1, "another boot"))  # not this process: another start time
+    journal.add(ResumeProcess("c2", os.getpid(), 1, "another boot"))  # the start time does not match this process
     failures = undo_all(journal)
     assert len(failures) == 1
-    assert "false ended with 1" in failures[0]
+    assert "false exited with status 1" in failures[0]
     assert not filler.exists()
     assert [step for _, step in journal.steps] == [RunCommand("c1", ("false",))]
-    RemoveFile(str(filler)).undo()  # again is harmless
+    RemoveFile(str(filler)).undo()  # idempotent
     journal.close()
     assert len(unfinished(tmp_path / "state")) == 1
 
 
-def test_a_journal_that_cannot_be_written_keeps_nothing_from_being_undone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The disk of the journal may be full by then; what is not noted as undone is undone once more."""
+def test_unwritable_journal_does_not_block_undo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the journal's disk is full, steps still run, but stay pending and run again later."""
     fillers = [tmp_path / name for name in ("one", "two")]
     journal = Journal.begin(tmp_path / "state", HEAD)
     for filler in fillers:
@@ -154,7 +152,7 @@ def test_a_journal_that_cannot_be_written_keeps_nothing_from_being_undone(
     assert unfinished(tmp_path / "state") == []
 
 
-def test_a_line_that_does_not_fit_on_the_disk_is_refused_and_spoils_no_other(
+def test_partial_write_does_not_corrupt_later_lines(
     tmp_path: Path,
 ) -> None:
     journal = Journal.begin(tmp_path, HEAD)
@@ -174,39 +172,39 @@ def test_a_line_that_does_not_fit_on_the_disk_is_refused_and_spoils_no_other(
     journal.close()
 
 
-def test_a_target_that_cannot_be_healed_does_not_keep_the_others_of_its_fault_broken(tmp_path: Path) -> None:
+def test_failed_undo_of_one_target_does_not_block_the_others(tmp_path: Path) -> None:
     mark = tmp_path / "c1"
     fault = Fault(0.0, 1.0, KINDS["kill-server"], 0.0, 2)
-    ways = {"c1": ("touch", str(mark)), "c2": ("false",)}
-    nodes = [Node(name, False, "", {Action.KILL: _way(name, words)}) for name, words in ways.items()]
+    injectors = {"c1": ("touch", str(mark)), "c2": ("false",)}
+    nodes = [Node(name, False, "", {Action.KILL: _injector(name, words)}) for name, words in injectors.items()]
     journal = Journal.begin(tmp_path / "state", HEAD)
     run = ChaosRun(nodes, [fault], 10.0, 2, journal=journal, say=lambda _at_s, _words: None)
-    side = run._sides[1]
-    run._strike(side, fault, ("c1", "c2"))
+    track = run._tracks[1]
+    run._inject(track, fault, ("c1", "c2"))
     run._undo()
     assert mark.exists()
-    assert ["false ended with 1" in words for words in run.story.left] == [True]
+    assert ["false exited with status 1" in words for words in run.story.left] == [True]
     assert [step for _, step in journal.steps] == [RunCommand("c2", ("false",))]
     journal.close()
 
 
-def _way(name: str, words: tuple[str, ...]) -> Way:
-    return Way("", lambda: (RunCommand(name, words),), lambda: None)
+def _injector(name: str, words: tuple[str, ...]) -> Injector:
+    return Injector("", lambda: (RunCommand(name, words),), lambda: None)
 
 
-def test_a_throw_away_cluster_goes_as_a_whole(tmp_path: Path) -> None:
-    folder = tmp_path / "cluster"
-    folder.mkdir()
-    (folder / "data").write_bytes(b"x")
+def test_throw_away_cluster_is_removed_without_restarting_nodes(tmp_path: Path) -> None:
+    directory = tmp_path / "cluster"
+    directory.mkdir()
+    (directory / "data").write_bytes(b"x")
     journal = Journal.begin(tmp_path / "state", HEAD)
-    journal.add(RemoveCluster(str(folder), str(folder / "cluster.ini")))
-    journal.add(StartNode("m1", str(folder / "cluster.ini")))  # would fail: there is no such file
+    journal.add(RemoveCluster(str(directory), str(directory / "cluster.ini")))
+    journal.add(StartNode("m1", str(directory / "cluster.ini")))  # would fail: there is no such file
     assert undo_all(journal) == []
-    assert not folder.exists()
+    assert not directory.exists()
     journal.close()
     assert unfinished(tmp_path / "state") == []
 
 
-def test_every_step_says_in_words_what_undoing_it_does() -> None:
+def test_undo_steps_describe_themselves() -> None:
     assert "c1" in str(ResumeProcess("c1", 1, 2, "b"))
     assert "systemctl start dfs-chunk@c1" in str(RunCommand("c1", ("systemctl", "start", "dfs-chunk@c1")))

@@ -1,4 +1,4 @@
-"""Does the checker accept what one order explains, and nothing else? A naive judge tries all orders."""
+"""The linearizability checker, tested on known histories and against a brute-force search."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def is_linearizable(*calls: Call) -> bool:
 
 
 def is_explained_by_some_order(calls: tuple[Call, ...]) -> bool:
-    """All orders of all subsets that hold every call that ended."""
+    """Try every order of every subset of calls that includes all completed ones."""
     ended = [one for one in calls if one.ended is not None]
     unknown = [one for one in calls if one.ended is None]
     for count in range(len(unknown) + 1):
@@ -61,7 +61,7 @@ def explains(order: tuple[Call, ...]) -> bool:
     return True
 
 
-def test_calls_one_after_another_are_linearizable() -> None:
+def test_sequential_calls_are_linearizable() -> None:
     assert is_linearizable(call("write", 1, "ok", 1, 2), call("read", None, 1, 3, 4))
 
 
@@ -69,7 +69,7 @@ def test_empty_history_is_linearizable() -> None:
     assert is_linearizable()
 
 
-def test_read_of_a_value_that_was_overwritten_before_is_refused() -> None:
+def test_stale_read_is_refused() -> None:
     stale = (call("write", 1, "ok", 1, 2), call("write", 2, "ok", 3, 4), call("read", None, 1, 5, 6))
     verdict = check(stale, REGISTER)
     assert not verdict.is_linearizable
@@ -122,7 +122,7 @@ def test_two_reads_that_saw_two_writes_in_opposite_orders_are_refused() -> None:
     )
 
 
-def test_checker_agrees_with_a_judge_that_tries_all_orders() -> None:
+def test_checker_agrees_with_brute_force() -> None:
     rng = random.Random(5)
     verdicts = []
     for _ in range(600):
@@ -164,13 +164,13 @@ def test_long_history_of_one_register_is_checked_quickly() -> None:
     assert is_linearizable(*calls)
 
 
-def test_keys_are_checked_apart() -> None:
+def test_history_is_split_by_key() -> None:
     calls = [Call(key, "write", 1, "ok", number, number + 1) for number, key in enumerate("abab")]
     assert {key: len(found) for key, found in split(calls).items()} == {"a": 2, "b": 2}
 
 
 def test_a_long_history_takes_memory_in_proportion_to_its_length() -> None:
-    """Half an hour of chaos is a hundred thousand calls on one object; sets of them as bit masks would be gigabytes."""
+    """A long run has 100,000 calls per object. Storing sets of calls as bit masks would take gigabytes."""
     rng = random.Random(5)
     calls: list[Call] = []
     running: list[tuple[str, Any, int]] = []

@@ -1,4 +1,4 @@
-"""Is a run of dfs chaos undone when its terminal goes away before or after the faults?"""
+"""A chaos run is undone after SIGHUP, and despite another run's corrupt journal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dfs.chaos import session
-from dfs.chaos.journal import Head, Journal, RemoveFile, state_folder
+from dfs.chaos.journal import Head, Journal, RemoveFile, state_directory
 from dfs.cli.exit_codes import EXIT_TERMINATED
 from dfs.local.ports import cluster_ini
 
@@ -32,12 +32,12 @@ def break_it(wishes, planned, config, journal, about, say):
 session._break = break_it
 signal.signal(signal.SIGTERM, _terminate)
 wishes = session.Wishes(config=load_config(Path(sys.argv[1])), duration_s=1.0)
-planned = session.Planned(wishes, 1, (), (), (), ())
+planned = session.Plan(wishes, 1, (), (), (), ())
 session.run(wishes, planned, None, print)
 """
 
 
-def test_a_terminal_that_goes_away_ends_the_run_through_its_undoing(tmp_path: Path) -> None:
+def test_sighup_undoes_the_run(tmp_path: Path) -> None:
     config = tmp_path / "cluster.ini"
     config.write_text(cluster_ini(3, 2, 1, {"replication": "2"}))
     made, state = tmp_path / "made", tmp_path / "state"
@@ -54,18 +54,16 @@ def test_a_terminal_that_goes_away_ends_the_run_through_its_undoing(tmp_path: Pa
     assert list((state / "dfs" / "chaos").iterdir()) == []
 
 
-def test_a_damaged_journal_does_not_keep_other_runs_from_being_undone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_corrupt_journal_does_not_block_undo_of_other_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     made = tmp_path / "made"
     made.write_bytes(b"x")
-    journal = Journal.begin(state_folder(), Head("run-2", "test", (), "", 5))
+    journal = Journal.begin(state_directory(), Head("run-2", "test", (), "", 5))
     journal.add(RemoveFile(str(made)))
     journal.close()
-    (state_folder() / "run-1.undo").write_bytes(b"rubbish\n")
+    (state_directory() / "run-1.undo").write_bytes(b"rubbish\n")
     bad, good = session.undo_unfinished()
     assert (bad.run_id, list(bad.undone)) == ("run-1", [])
-    assert "is damaged" in bad.failed[0]
+    assert "is corrupt" in bad.failed[0]
     assert (good.run_id, good.failed) == ("run-2", [])
     assert not made.exists()
