@@ -93,7 +93,8 @@ def entry_of(thing: type) -> Entry | None:
         return Entry("numbers", tuple(f"{member.name} = {member.value}" for member in thing))
     if not issubclass(thing, msgspec.Struct):
         return None
-    if any(child.__module__.startswith(SAID_OR_STORED) for child in thing.__subclasses__()):
+    is_base = issubclass(thing, Message) or not thing.__struct_fields__
+    if is_base and any(child.__module__.startswith(SAID_OR_STORED) for child in thing.__subclasses__()):
         return None
     config, number = thing.__struct_config__, thing.type_code if issubclass(thing, Message) else 0
     kind = f"message {number:#06x}" if number else "array" if config.array_like else "object"

@@ -386,5 +386,5 @@ def test_exit_codes_distinguish_unreachable_from_refused(shell: Shell, tmp_path:
         encoding="utf-8",
     )
     assert "dfs up" in shell.fails(UNREACHABLE, "--timeout", "1", "--config", dead, "ls", "/")
-    assert "nobody listens" in shell.fails(UNREACHABLE, "--timeout", "1", "--config", dead, "admin", "masters")
+    assert "connection refused" in shell.fails(UNREACHABLE, "--timeout", "1", "--config", dead, "admin", "masters")
     assert "No such file" in shell.fails(NOT_FOUND, "--config", dead, "admin", "import", tmp_path / "nothing.jsonl")

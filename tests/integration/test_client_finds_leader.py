@@ -232,7 +232,7 @@ def test_no_leader_until_the_deadline_tells_who_said_what_and_how_many_are_neede
     gone = cluster.dead_address()
     with pytest.raises(NoQuorum) as caught:
         ping(cluster.masters(alone.address, gone, cluster.dead_address()), timeout_s=SHORT_S)
-    for words in ("no quorum", f"{alone.address}: has no leader", f"{gone}: nobody listens", "2 of 3 are running"):
+    for words in ("no quorum", f"{alone.address}: has no leader", f"{gone}: connection refused", "2 of 3 are running"):
         assert words in caught.value.message
     assert len(caught.value.message) <= 250
 

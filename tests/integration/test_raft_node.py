@@ -554,7 +554,7 @@ def test_an_address_in_use_is_a_clear_error() -> None:
         host, port = group.peers["m1"].split(":")
         with (
             socket.create_server((host, int(port))),
-            pytest.raises(ConfigError, match="another process uses it"),
+            pytest.raises(ConfigError, match="address already in use"),
         ):
             await group.start("m1")
 

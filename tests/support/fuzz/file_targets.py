@@ -238,7 +238,7 @@ def metrics_request(data: bytes) -> None:
 
 def welcome(data: bytes) -> None:
     """What a client is answered, at a port and at the local socket alike, by somebody without the secret."""
-    initiator = Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, bytes(32), places=("", ""))
+    initiator = Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, bytes(32), endpoints=("", ""))
     initiator.start()
     while initiator.needed:  # a hello, then proofs
         piece, data = data[: initiator.needed], data[initiator.needed :]
@@ -249,8 +249,8 @@ def welcome(data: bytes) -> None:
 def _welcome_sample() -> bytes:
     """From a daemon with another secret."""
     other = ClusterKey.from_secret(b"another secret, of thirty-two bytes!", "fuzz")
-    acceptor = Handshake(Role.ACCEPTOR, other.handshake_key, other.cluster, b"n" * 32, places=("", ""))
-    hello = Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, bytes(32), places=("", "")).start()
+    acceptor = Handshake(Role.ACCEPTOR, other.handshake_key, other.cluster, b"n" * 32, endpoints=("", ""))
+    hello = Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, bytes(32), endpoints=("", "")).start()
     begun = acceptor.needed
     assert not acceptor.receive(hello[:begun])
     answer = acceptor.receive(hello[begun:])

@@ -62,7 +62,7 @@ def _messages(data: bytes) -> None:
 
 
 def _hello(data: bytes) -> None:
-    acceptor = Handshake(Role.ACCEPTOR, KEY.handshake_key, KEY.cluster, bytes(32), places=("", ""))
+    acceptor = Handshake(Role.ACCEPTOR, KEY.handshake_key, KEY.cluster, bytes(32), endpoints=("", ""))
     while acceptor.needed:  # a hello in one or two pieces, and a proof
         assert not acceptor.is_done, "a hello alone opens no connection"
         piece, data = data[: acceptor.needed], data[acceptor.needed :]
@@ -72,7 +72,9 @@ def _hello(data: bytes) -> None:
 
 def _hello_sample(*, is_old: bool) -> bytes:
     """One that is not the acceptor's own."""
-    return Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, b"n" * 32, places=("", ""), is_old=is_old).start()
+    return Handshake(
+        Role.INITIATOR, KEY.handshake_key, KEY.cluster, b"n" * 32, endpoints=("", ""), is_old=is_old
+    ).start()
 
 
 def _raft(data: bytes) -> None:

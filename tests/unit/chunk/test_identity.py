@@ -28,7 +28,7 @@ def start(*directories: Path) -> ServerId:
         return store.server_id
 
 
-@pytest.mark.parametrize(("number", "way_out"), [(errno.EROFS, "ReadWritePaths"), (errno.EACCES, "belong to the user")])
+@pytest.mark.parametrize(("number", "way_out"), [(errno.EROFS, "ReadWritePaths"), (errno.EACCES, "owned by the user")])
 def test_permission_error_says_how_to_grant_access(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, way_out: str
 ) -> None:

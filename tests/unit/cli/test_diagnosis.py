@@ -146,7 +146,7 @@ def test_doctor_explains_why_the_cluster_did_not_start(run: Run, isolated_home: 
         result = run("doctor", "-q", connected=False)
     assert result.exit_code == 1
     assert result.output.startswith(f"FAIL  config    {path}: no cluster is known: `dfs up` has not started this one")
-    assert f"m1 of {path} cannot listen at 127.0.0.1:{port}: another process uses it" in result.output
+    assert f"m1 of {path} cannot listen at 127.0.0.1:{port}: address already in use" in result.output
     assert "fix the problem above, then run `dfs up`" in result.output
 
 

@@ -64,7 +64,7 @@ def test_unencodable_message_fails_immediately() -> None:
     with connected() as (channel, _):
         pool.give(CLOSED_PORT, channel)
         calls = Calls(Masters("test", (CLOSED_PORT,), pool))
-        with pytest.raises(InvalidArgument, match="larger than any"):
+        with pytest.raises(InvalidArgument, match="out of range"):
             calls.call(lambda call: Touch(call, "/f", 1 << 70), StatReply, Deadline.after(5.0))
 
 

@@ -447,7 +447,7 @@ def test_chunks_with_one_replica_are_reported() -> None:
 
 def test_replicas_min_of_one_is_a_warning() -> None:
     (found,) = problems(judge_config(config_of("ABCD", "1122", replicas_min="1")))
-    assert "files are stored on one machine alone" in found
+    assert "a file may be stored on only one machine" in found
 
 
 def test_findings_use_correct_singular_forms() -> None:

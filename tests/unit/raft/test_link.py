@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
 from dfs.local.ports import free_ports
-from dfs.net.resolver import Names, Place
+from dfs.net.resolver import ResolvedAddress, Resolver
 from dfs.raft import transport as raft_transport
 from dfs.raft.link import FRAME_SIZE_MAX, INTRODUCES, LinkSession, pack_name
 from dfs.raft.wire import (
@@ -208,8 +208,10 @@ def test_dialer_survives_an_unexpected_exception(monkeypatch: pytest.MonkeyPatch
 
 
 def test_dialer_tries_each_address_of_a_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    places = tuple(Place(socket.AF_INET, socket.SOCK_STREAM, 6, (host, 0)) for host in ("192.0.2.1", "192.0.2.2"))
-    monkeypatch.setattr(raft_transport, "NAMES", Names(lambda _host: places))
+    places = tuple(
+        ResolvedAddress(socket.AF_INET, socket.SOCK_STREAM, 6, (host, 0)) for host in ("192.0.2.1", "192.0.2.2")
+    )
+    monkeypatch.setattr(raft_transport, "NAMES", Resolver(lambda _host: places))
     dialled: list[str] = []
 
     async def trial() -> None:
