@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shlex
 
+from dfs.paths import encode_name
+
 _BINARY_UNITS = "KMGTPE"
 
 
@@ -68,4 +70,4 @@ def _ansi_c_escape(character: str) -> str:
         return "\\" + character
     if character.isprintable():
         return character
-    return "".join(f"\\{byte:03o}" for byte in character.encode(errors="surrogateescape"))
+    return "".join(f"\\{byte:03o}" for byte in encode_name(character))
