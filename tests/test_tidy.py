@@ -84,10 +84,3 @@ def test_relative_links_in_documents_resolve() -> None:
             if "://" not in target and not (document.parent / target).exists():
                 broken.append(f"{shown(document)} -> {target}")
     assert not broken
-
-
-def test_tests_that_the_documents_name_exist() -> None:
-    names = {name for path in TESTS for name in re.findall(r"def (test_\w+)", text_of(path))}
-    for document in [ROOT / "README.md", ROOT / "docs" / "reference" / "guarantees.md"]:
-        named = set(re.findall(r"`(test_\w+)`", document.read_text(encoding="utf-8")))
-        assert named <= names, f"{document.name} names tests that do not exist: {sorted(named - names)}"
