@@ -19,7 +19,7 @@ from dfs.clock import Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
 from dfs.formatting import shell_quote
-from dfs.local.findings import exit_reason_in, join_failure_in, told_together
+from dfs.local.findings import exit_reason_in, group_by_message, join_failure_in
 from dfs.local.health import masters_with_leader, wait_until_healthy
 from dfs.local.ports import other_port_prefix
 from dfs.local.process import ProcessMark, spawn
@@ -142,7 +142,7 @@ class LocalCluster:
         except DeadlineExceeded as error:
             led = masters_with_leader(self.config)
             words = {name: text for name, text in self.last_words().items() if name not in led}
-            raise DeadlineExceeded("\n".join([error.message, *told_together(words)])) from None
+            raise DeadlineExceeded("\n".join([error.message, *group_by_message(words)])) from None
 
     def log_tail(self, name: str, lines: int = LOG_TAIL_LINES, *, since: int = 0) -> str:
         """Return the last lines of a node's log, ignoring anything before byte offset `since`."""

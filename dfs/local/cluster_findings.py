@@ -30,7 +30,7 @@ JOURNAL_LONG = 1_000_000  # entries since the last checkpoint; masters write a c
 # --- nodes
 
 
-def judge_nodes(
+def diagnose_nodes(
     answers: Mapping[str, NodeAnswer], version: str, log_reasons: Mapping[str, str] = NO_LOG_REASONS
 ) -> Iterator[Finding]:
     """Check the reachability, version and clock of each node.
@@ -111,12 +111,12 @@ def _check_clocks(good: Mapping[str, NodeAnswer]) -> Iterator[Finding]:
         min_skew_s = abs(offset_s - median_s) - error_s
         if min_skew_s > CLOCK_WARN_S:
             why = "tokens, trash and grace periods use the wall clock: reads may fail, or data may expire early"
-            yield wrong_clock(name, offset_s - median_s, why, is_bad=min_skew_s > CLOCK_FAIL_S)
+            yield clock_skew_finding(name, offset_s - median_s, why, is_bad=min_skew_s > CLOCK_FAIL_S)
     if worst_s <= CLOCK_WARN_S:
         yield ok("clocks", names_text(measured), f"within {max(worst_s, 0.001):.3f} s of each other")
 
 
-def wrong_clock(owner: str, ahead_s: float, why: str, *, is_bad: bool) -> Finding:
+def clock_skew_finding(owner: str, ahead_s: float, why: str, *, is_bad: bool) -> Finding:
     what = f"{abs(ahead_s):.1f} s {'ahead of' if ahead_s > 0 else 'behind'} the others"
     todo = "run NTP (chrony, systemd-timesyncd) on every machine"
     return (fail if is_bad else warn)("clocks", owner, what, why, todo)
@@ -125,7 +125,7 @@ def wrong_clock(owner: str, ahead_s: float, why: str, *, is_bad: bool) -> Findin
 # --- masters
 
 
-def judge_masters(
+def diagnose_masters(
     masters: Sequence[MasterStatus],
     unresponsive: Mapping[str, DfsError],
     rafts: Mapping[str, DfsError | None],
@@ -134,11 +134,11 @@ def judge_masters(
     """Check the quorum and each master.
 
     `unresponsive` maps masters to their errors. `rafts` maps master names to the error from connecting to their
-    Raft port, or None if it is reachable. For `log_reasons`, see `judge_nodes`.
+    Raft port, or None if it is reachable. For `log_reasons`, see `diagnose_nodes`.
     """
     count = len(masters) + len(unresponsive)
     needed = count // 2 + 1
-    lost = lost_masters(masters)
+    lost = leaderless_masters(masters)
     member_count = sum(master.role != "joining" for master in masters) - len(lost)
     leaders = [master for master in masters if master.role == "leader"]
     take = "is" if member_count == 1 else "are"
@@ -170,14 +170,14 @@ def judge_masters(
             yield warn("ports", f"{name}: raft_address", error.message, why, "check from another master's machine")
 
 
-def lost_masters(masters: Sequence[MasterStatus]) -> list[str]:
+def leaderless_masters(masters: Sequence[MasterStatus]) -> list[str]:
     """Return the running masters that know no leader although the cluster has one."""
     if not any(master.role == "leader" for master in masters):
         return []
     return [master.name for master in masters if not master.leader and master.role in ("follower", "candidate")]
 
 
-def judge_old_config(leader: str, source: str) -> Finding:
+def outdated_config_finding(leader: str, source: str) -> Finding:
     """Report that the configuration `source` lacks the address of the current leader."""
     why = "this client can find the leader only while one of the listed masters still responds"
     todo = "copy cluster.ini from a master to this machine"
@@ -217,13 +217,13 @@ def _check_unexpected_errors(name: str, count: int) -> Iterator[Finding]:
 # --- chunk servers
 
 
-def judge_cluster(
+def diagnose_cluster(
     status: GetClusterStatusReply,
     report: GetReportReply,
     config: ClusterConfig | None,
     log_reasons: Mapping[str, str] = NO_LOG_REASONS,
 ) -> Iterator[Finding]:
-    """Check the chunk servers and chunks as the leader reports them. For `log_reasons`, see `judge_nodes`."""
+    """Check the chunk servers and chunks as the leader reports them. For `log_reasons`, see `diagnose_nodes`."""
     known = {server.info.name for server in status.servers}
     missing = {server.name for server in config.chunk_servers} - known if config is not None else None
     if missing:
@@ -344,7 +344,7 @@ CLUSTER_TIME = "the cluster's time"
 
 
 @dataclass(frozen=True, slots=True)
-class WrongClock:
+class SkewedClock:
     """A skewed clock. `ahead_s` is its offset from the other clocks, negative if it is behind."""
 
     owner: str
@@ -356,9 +356,9 @@ class WrongClock:
         return self.owner != THIS_MACHINE and abs(self.ahead_s) > CLOCK_BAD_S
 
 
-def wrong_clocks(
+def skewed_clocks(
     masters: Sequence[MasterStatus], asked_ms: tuple[int, int], servers: Iterable[ServerStatus]
-) -> list[WrongClock]:
+) -> list[SkewedClock]:
     """Return the clocks that are skewed by more than CLOCK_NOTE_S, worst first.
 
     `asked_ms` holds this machine's wall-clock time before the first status request and after the last reply.
@@ -381,8 +381,8 @@ def wrong_clocks(
     return sorted(found, key=lambda clock: -abs(clock.ahead_s))
 
 
-def _skewed(clocks: Mapping[str, float], voters: Sequence[float], uncertainty_s: float) -> Iterator[WrongClock]:
+def _skewed(clocks: Mapping[str, float], voters: Sequence[float], uncertainty_s: float) -> Iterator[SkewedClock]:
     median_s = median(voters)
     for owner, time_s in clocks.items():
         if abs(time_s - median_s) - uncertainty_s > CLOCK_REPORT_S:
-            yield WrongClock(owner, time_s - median_s)
+            yield SkewedClock(owner, time_s - median_s)

@@ -101,7 +101,7 @@ def join_failure_in(lines: Sequence[str]) -> str:
     return ""
 
 
-def told_together(messages: Mapping[str, str]) -> list[str]:
+def group_by_message(messages: Mapping[str, str]) -> list[str]:
     """Return one line per distinct message, prefixed with the names of the nodes that reported it."""
     names: dict[str, list[str]] = {}
     for name, text in messages.items():

@@ -14,7 +14,7 @@ from dfs.clock import Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import AuthenticationFailed, DeadlineExceeded, DfsError
 from dfs.local import state_findings
-from dfs.local.cluster_findings import LEADERLESS_MASTER_HINT, full_text, lost_masters
+from dfs.local.cluster_findings import LEADERLESS_MASTER_HINT, full_text, leaderless_masters
 from dfs.net.parts import MasterStatus
 
 POLL_INTERVAL_S = 0.1
@@ -55,7 +55,8 @@ def check_state(config: ClusterConfig, client: DfsClient, wait_s: float = REPORT
         cluster = client.cluster_status()
         if state_findings.is_state_missing(cluster):
             raise DfsError(
-                f"{state_findings.missing_state_text(cluster)}. To recover, {state_findings.way_out(config.masters)}"
+                f"{state_findings.missing_state_text(cluster)}."
+                f" To recover, {state_findings.recovery_text(config.masters)}"
             )
         if deadline.has_passed or not state_findings.may_be_missing(cluster):
             return
@@ -94,8 +95,8 @@ def describe_missing(config: ClusterConfig, wanted: Collection[str], client: Dfs
     leading = {leaders.get(name, "") for name in masters}
     if len(leading) != 1 or "" in leading or not leading <= set(masters):
         seen = ", ".join(f"{name} follows {leaders.get(name) or 'no leader'}" for name in masters)
-        empty = state_findings.empty_folders_text(found, config.masters)
-        todo = empty or (LEADERLESS_MASTER_HINT if lost_masters(found) else "")
+        empty = state_findings.empty_masters_text(found, config.masters)
+        todo = empty or (LEADERLESS_MASTER_HINT if leaderless_masters(found) else "")
         return f"the masters have no common leader ({seen}){f'; {todo}' if todo else ''}"
     servers = {server.name for server in config.chunk_servers if server.name in wanted}
     if not servers:
@@ -112,6 +113,6 @@ def describe_missing(config: ClusterConfig, wanted: Collection[str], client: Dfs
     for pong in client.inspection.ping(addresses, _CALL_TIMEOUT_S):
         if pong.error is not None:
             return f"chunk server {addresses[pong.address]} does not respond ({pong.error})"
-    if len(found) == len(config.masters) and state_findings.is_being_founded(found, cluster):
+    if len(found) == len(config.masters) and state_findings.is_bootstrapping(found, cluster):
         return "the masters are still setting the feature level of the new cluster"
     return None

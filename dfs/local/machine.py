@@ -32,7 +32,7 @@ _TEXT_SIZE_MAX = 1 << 20  # bytes read from one file in /proc
 _Mount = tuple[str, frozenset[str]]  # file system type and mount options
 
 
-def look_at_machine(config: ClusterConfig) -> MachineFacts:
+def inspect_machine(config: ClusterConfig) -> MachineFacts:
     """Collect the facts about this machine that affect the nodes which `config` assigns to it."""
     mounts = _mounts()
     synced: dict[int, float | None] = {}  # fsync latency by device, so that each disk is measured once

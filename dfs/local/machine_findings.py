@@ -73,7 +73,7 @@ class MachineFacts:
 # --- configuration
 
 
-def judge_config(config: ClusterConfig) -> Iterator[Finding]:
+def diagnose_config(config: ClusterConfig) -> Iterator[Finding]:
     """Check a valid cluster.ini for risky settings."""
     where = str(config.source)
     masters, servers = len(config.masters), len(config.chunk_servers)
@@ -124,8 +124,8 @@ def _check_layout(config: ClusterConfig) -> Iterator[Finding]:
         yield warn("layout", where, f"replication {wanted} with {len(servers)} chunk servers", why, todo)
 
 
-def judge_secret(
-    where: str, error: DfsError | None, *, is_folder_open: bool = False, is_edited: bool = False
+def diagnose_secret(
+    where: str, error: DfsError | None, *, is_directory_writable: bool = False, is_edited: bool = False
 ) -> Iterator[Finding]:
     """Check the secret file. `is_edited` means that it starts with a byte-order mark, as some editors add."""
     if error is not None:
@@ -136,7 +136,7 @@ def judge_secret(
             "nodes reject clients without the secret, and any user who can read it has full access",
             "use the same file on every node: mode 0600 owned by the daemons' user, or 0640 with root and their group",
         )
-    elif is_folder_open:
+    elif is_directory_writable:
         why = "they can replace the secret, which locks every node out at its next start"
         todo = f"run `chmod go-w {shell_quote(str(Path(where).parent))}`"
         yield warn("secret", where, "its directory is writable by other users", why, todo)
@@ -150,7 +150,7 @@ def judge_secret(
 # --- this machine
 
 
-def judge_machine(facts: MachineFacts, config: ClusterConfig) -> Iterator[Finding]:
+def diagnose_machine(facts: MachineFacts, config: ClusterConfig) -> Iterator[Finding]:
     for directory in facts.directories:
         yield from _check_directory(directory, config)
     yield from _check_fsync_per_disk(facts.directories)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.feature_level import LEVEL_FIRST
 from dfs.formatting import count_text
-from dfs.local.cluster_findings import CLUSTER_TIME, wrong_clock, wrong_clocks
+from dfs.local.cluster_findings import CLUSTER_TIME, clock_skew_finding, skewed_clocks
 from dfs.local.findings import Finding, fail, names_text, warn
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import MasterStatus
@@ -22,26 +22,26 @@ MOUNT_HINT = (
     "if a disk is not mounted, stop that master, mount the disk, and start it again (see 'Masters without their state'"
     " in docs/admin/operating.md)"
 )
-WAY_OUT_OF_SOME = (
+STRAY_REPLICAS_HINT = (
     "if you have a newer export or data_dir of the masters, restore it before storing anything else (see 'Export and"
     " import' in docs/admin/operating.md); otherwise the replicas are kept but cannot be accessed"
 )
 
 
-def judge_state(
+def diagnose_state(
     masters: Sequence[MasterStatus],
     asked_ms: tuple[int, int],
     cluster: GetClusterStatusReply,
     config: ClusterConfig | None,
 ) -> Iterator[Finding]:
-    """Check for missing metadata, an unfinished upgrade and clock skew. For `asked_ms`, see `wrong_clocks`."""
+    """Check for missing metadata, an unfinished upgrade and clock skew. For `asked_ms`, see `skewed_clocks`."""
     if is_state_missing(cluster):
         why = "the masters started a new, empty cluster; the file data is on the chunk servers but has no metadata"
-        todo = way_out(config.masters if config is not None else ())
+        todo = recovery_text(config.masters if config is not None else ())
         yield fail("state", "masters", missing_state_text(cluster), why, todo)
     elif cluster.stray_count:
         why = "files written after the imported export, or before a master's data_dir was replaced, have no metadata"
-        yield warn("state", "masters", kept_text(cluster), why, WAY_OUT_OF_SOME)
+        yield warn("state", "masters", stray_replicas_text(cluster), why, STRAY_REPLICAS_HINT)
     upgrade = Upgrade.of(masters, cluster)
     if upgrade.older:
         what = f"older than the newest node, which supports feature level {upgrade.newest}"
@@ -53,15 +53,15 @@ def judge_state(
         why = "new features stay disabled so that every node can still be rolled back"
         todo = "once the new version has proved stable, run `dfs admin finish-upgrade`; this cannot be undone"
         yield warn("upgrade", "cluster", what, why, todo)
-    for clock in wrong_clocks(masters, asked_ms, cluster.servers):
+    for clock in skewed_clocks(masters, asked_ms, cluster.servers):
         if config is None or clock.owner == CLUSTER_TIME:  # nodes in cluster.ini get a more precise, direct check
             why = "trash and grace periods use the wall clock, so data expires too early or too late"
-            yield wrong_clock(clock.owner, clock.ahead_s, why, is_bad=clock.is_bad)
+            yield clock_skew_finding(clock.owner, clock.ahead_s, why, is_bad=clock.is_bad)
 
 
-def judge_folders(masters: Sequence[MasterStatus], config: ClusterConfig | None) -> Iterator[Finding]:
+def diagnose_empty_masters(masters: Sequence[MasterStatus], config: ClusterConfig | None) -> Iterator[Finding]:
     """Check whether masters with empty data directories are preventing an election."""
-    if text := empty_folders_text(masters, config.masters if config is not None else ()):
+    if text := empty_masters_text(masters, config.masters if config is not None else ()):
         found, _, todo = text.partition("; ")
         yield fail("state", "masters", found, "too few masters have the metadata to elect a leader", todo)
 
@@ -83,7 +83,7 @@ def missing_state_text(cluster: GetClusterStatusReply) -> str:
     return f"{known}: the masters' disks are missing"
 
 
-def kept_text(cluster: GetClusterStatusReply) -> str:
+def stray_replicas_text(cluster: GetClusterStatusReply) -> str:
     """Describe the replicas that the masters do not know, when `is_state_missing` is false."""
     replicas = count_text(cluster.stray_count, "replica")
     if cluster.is_imported:
@@ -91,7 +91,7 @@ def kept_text(cluster: GetClusterStatusReply) -> str:
     return f"keeping {replicas} from a different master state"
 
 
-def way_out(masters: Iterable[MasterConfig]) -> str:
+def recovery_text(masters: Iterable[MasterConfig]) -> str:
     """Return instructions for recovering a missing state. `masters` comes from cluster.ini and may be empty."""
     locations = ", ".join(f"{master.name} in {master.data_dir}" for master in masters)
     where = f" (they expect their state here: {locations})" if locations else ""
@@ -101,7 +101,7 @@ def way_out(masters: Iterable[MasterConfig]) -> str:
     )
 
 
-def empty_folders_text(masters: Iterable[MasterStatus], sections: Iterable[MasterConfig]) -> str:
+def empty_masters_text(masters: Iterable[MasterStatus], sections: Iterable[MasterConfig]) -> str:
     """Describe the masters that have no state while another master has one; return an empty string if there are none.
 
     This is only a problem without a leader, from which they would fetch the state. `sections` comes from cluster.ini.
@@ -141,7 +141,7 @@ class Upgrade:
         return self.level >= self.newest and not self.older
 
 
-def is_being_founded(masters: Sequence[MasterStatus], cluster: GetClusterStatusReply) -> bool:
+def is_bootstrapping(masters: Sequence[MasterStatus], cluster: GetClusterStatusReply) -> bool:
     """Return whether a new cluster is about to move to the newest feature level.
 
     Storing anything before then would keep it at level 1. `masters` must include every master. If a node is older or

@@ -24,11 +24,11 @@ from dfs.clock import Deadline
 from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
 from dfs.errors import ConfigError, DfsError
 from dfs.local.cluster import LocalCluster
-from dfs.local.cluster_findings import judge_cluster, judge_masters, judge_nodes, judge_old_config
+from dfs.local.cluster_findings import diagnose_cluster, diagnose_masters, diagnose_nodes, outdated_config_finding
 from dfs.local.findings import Finding, Level, fail, ok, warn
-from dfs.local.machine import is_writable_by_others, look_at_machine
-from dfs.local.machine_findings import judge_config, judge_machine, judge_secret
-from dfs.local.state_findings import judge_folders, judge_state
+from dfs.local.machine import inspect_machine, is_writable_by_others
+from dfs.local.machine_findings import diagnose_config, diagnose_machine, diagnose_secret
+from dfs.local.state_findings import diagnose_empty_masters, diagnose_state
 from dfs.net.auth import ClusterKey
 from dfs.net.parts import MasterStatus
 from dfs.net.stream import SocketStream
@@ -101,13 +101,13 @@ def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
             yield fail("config", str(path), error.message, why, todo)
             return
     if config is not None:
-        yield from judge_config(config)
+        yield from diagnose_config(config)
     has_valid_secret = True
     for finding in _check_secret(cli, config):
         has_valid_secret = has_valid_secret and finding.level is not Level.FAIL
         yield finding
     if config is not None:
-        yield from judge_machine(look_at_machine(config), config)
+        yield from diagnose_machine(inspect_machine(config), config)
     if has_valid_secret and not offline:
         yield from _check_cluster(cli, config)
 
@@ -146,8 +146,8 @@ def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     if error is not None and (hint := cli.local_config_hint()):
         why = "commands run in this directory use its cluster"
         yield warn("config", "cluster.ini", "differs from the cluster.ini in your settings", why, hint)
-    is_folder_open = is_writable_by_others(path.parent)
-    yield from judge_secret(str(path), error, is_folder_open=is_folder_open, is_edited=is_edited)
+    is_directory_writable = is_writable_by_others(path.parent)
+    yield from diagnose_secret(str(path), error, is_directory_writable=is_directory_writable, is_edited=is_edited)
 
 
 def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
@@ -168,24 +168,24 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
             for name, pong in zip(nodes, pongs, strict=True)
             if pong.error is None or name not in excused
         }
-        yield from judge_nodes(answers, __version__, last_words)
+        yield from diagnose_nodes(answers, __version__, last_words)
         reported = [name for name, answer in answers.items() if answer.error is not None]
         last_words = {name: words for name, words in last_words.items() if name not in reported}
         rafts = _reach({master.name: master.raft_address for master in config.masters})
     if unlisted:
-        yield judge_old_config(unlisted, "the settings" if config is None else str(config.source))
+        yield outdated_config_finding(unlisted, "the settings" if config is None else str(config.source))
     else:
-        yield from judge_masters(masters, {one.name: one.error for one in unresponsive}, rafts, last_words)
+        yield from diagnose_masters(masters, {one.name: one.error for one in unresponsive}, rafts, last_words)
         if not any(master.role == "leader" for master in masters):
-            yield from judge_folders(masters, config)
+            yield from diagnose_empty_masters(masters, config)
             return
     try:
         status, report = client.cluster_status(), client.inspection.report()
     except DfsError as error:
         yield fail("servers", "leader", error.message, "the chunk servers are not known", "try again")
         return
-    yield from judge_cluster(status, report, config, last_words)
-    yield from judge_state(masters, asked_ms, status, config)
+    yield from diagnose_cluster(status, report, config, last_words)
+    yield from diagnose_state(masters, asked_ms, status, config)
 
 
 def _intentionally_offline(client: DfsClient, masters: Sequence[MasterStatus]) -> frozenset[str]:

@@ -147,12 +147,12 @@ def _start(local: LocalCluster, wait_s: float) -> list[str]:
             click.echo(f"  {output.escape_controls(text)}", err=True)
         above = "; see above" if rest else ""
         is_running = local.pids().keys() > before.keys()
-        way_out = (
+        recovery_text = (
             "; the nodes that started are still running: see `dfs status`, or stop them with `dfs down`"
             if is_running
             else ""
         )
-        raise type(error)(f"{first.rstrip(':')}{above}{way_out}", **error.details) from error
+        raise type(error)(f"{first.rstrip(':')}{above}{recovery_text}", **error.details) from error
 
 
 @command("down")

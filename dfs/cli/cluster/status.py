@@ -20,8 +20,8 @@ from dfs.config import ClusterConfig, load_config, way_to_start
 from dfs.errors import DfsError, NoQuorum
 from dfs.local import state_findings
 from dfs.local.cluster import LocalCluster
-from dfs.local.cluster_findings import CLUSTER_TIME, WrongClock, full_text, lost_masters, wrong_clocks
-from dfs.local.findings import told_together
+from dfs.local.cluster_findings import CLUSTER_TIME, SkewedClock, full_text, leaderless_masters, skewed_clocks
+from dfs.local.findings import group_by_message
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import HealingStatus, MasterStatus, ServerStatus
 
@@ -85,7 +85,7 @@ class Health:
     unresponsive: Sequence[UnresponsiveMaster]
     cluster: GetClusterStatusReply | None
     error: DfsError | None
-    clocks: Sequence[WrongClock]
+    clocks: Sequence[SkewedClock]
     config: ClusterConfig | None
     last_words: Mapping[str, str]
 
@@ -104,7 +104,7 @@ class Health:
                 error = caught
         if cluster is not None and not any(master.role == "leader" for master in masters):  # a leader was just elected
             masters, unresponsive, asked_ms = ask_masters(client, config)
-        clocks = wrong_clocks(masters, asked_ms, () if cluster is None else cluster.servers)
+        clocks = skewed_clocks(masters, asked_ms, () if cluster is None else cluster.servers)
         return cls(masters, unresponsive, cluster, error, clocks, config, last_words)
 
     @property
@@ -156,7 +156,7 @@ class Health:
         for master in self.masters:
             if master.role in ("joining", "stopped"):
                 yield f"master {master.name} is {master.role}, without a vote"
-        for name in lost_masters(self.masters):
+        for name in leaderless_masters(self.masters):
             yield f"master {name} has no contact with a leader"
 
     @property
@@ -178,7 +178,9 @@ class Health:
             names = ", ".join(missing[:NAMES_MAX]) + (", …" if len(missing) > NAMES_MAX else "")
             found.append(f"servers: {subject} not in the cluster: {names}; start them, or remove them from cluster.ini")
         if self.cluster.stray_count and not state_findings.is_state_missing(self.cluster):
-            found.append(f"strays: {state_findings.kept_text(self.cluster)}: {state_findings.WAY_OUT_OF_SOME}")
+            found.append(
+                f"strays: {state_findings.stray_replicas_text(self.cluster)}: {state_findings.STRAY_REPLICAS_HINT}"
+            )
         return found
 
     @property
@@ -208,11 +210,11 @@ class Health:
     def lines(self) -> Iterator[str]:
         problems = self.problems
         yield f"{self.verdict}{': ' + '; '.join(problems) if problems else ''}"
-        yield from told_together(self.reasons)
+        yield from group_by_message(self.reasons)
         sections = self.config.masters if self.config is not None else ()
         if self.cluster is not None and state_findings.is_state_missing(self.cluster):
-            yield state_findings.way_out(sections)
-        if self.cluster is None and (text := state_findings.empty_folders_text(self.masters, sections)):
+            yield state_findings.recovery_text(sections)
+        if self.cluster is None and (text := state_findings.empty_masters_text(self.masters, sections)):
             yield text
         yield ""
         rows = [("MASTER", "ROLE", "TERM", "APPLIED", "LEADER", "UPTIME")]
@@ -290,7 +292,7 @@ def _cause(masters: Sequence[MasterStatus], unresponsive: Sequence[UnresponsiveM
     return NoQuorum(f"{len(masters)} of {known} {'answers' if len(masters) == 1 else 'answer'} and there is no leader")
 
 
-def _clock_text(clock: WrongClock) -> str:
+def _clock_text(clock: SkewedClock) -> str:
     whose = clock.owner if clock.owner == CLUSTER_TIME else f"the clock of {clock.owner}"
     return f"{whose} is {duration_text(abs(clock.ahead_s))} {'ahead' if clock.ahead_s > 0 else 'behind'}"
 

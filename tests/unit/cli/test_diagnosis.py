@@ -173,8 +173,8 @@ def test_doctor_is_useful_when_nothing_runs(cluster_ini: Path, client: MemoryCli
     client.masters = [(f"127.0.0.1:740{number}", down) for number in (1, 2, 3)]
     result = run("doctor", "-q")
     assert result.exit_code == 1
-    assert "FAIL  ports     c1, c2, c3, c4, m1, m2, m3: none of them answers\n      why: " in result.output
-    assert "FAIL  quorum    masters: 0 of 3 masters take part, 2 are needed; none leads\n" in result.output
+    assert "FAIL  ports     c1, c2, c3, c4, m1, m2, m3: no node responds\n      why: " in result.output
+    assert "FAIL  quorum    masters: 0 of 3 masters are voting, 2 are needed; no leader\n" in result.output
     assert "OK  " not in result.output
 
 
@@ -188,10 +188,10 @@ def test_doctor_checks_a_partially_down_cluster(cluster_ini: Path, client: Memor
         address: NodeAnswer(address, name, "x", __version__, 0.0, 0.001) for address, name in up.items()
     }
     result = run("doctor")
-    assert "OK    ports     c1, c2, c3, m1, m2: reachable, and they know the secret\n" in result.output
+    assert "OK    ports     c1, c2, c3, m1, m2: reachable and authenticated\n" in result.output
     assert "FAIL  ports     m3 (127.0.0.1:7403): nobody listens there\n" in result.output
-    assert "WARN  quorum    masters: 2 of 3 masters take part, 2 are needed; m1 leads\n" in result.output
-    assert "FAIL  servers   c4 (127.0.0.1:7424): dead: silent for 31 s\n" in result.output
+    assert "WARN  quorum    masters: 2 of 3 masters are voting, 2 are needed; m1 is the leader\n" in result.output
+    assert "FAIL  servers   c4 (127.0.0.1:7424): dead: no heartbeat for 31 s\n" in result.output
     assert "FAIL  ports     c4 (127.0.0.1:7424)" in result.output
     reply = client.cluster_status()
     servers = tuple(msgspec.structs.replace(server, mode="maintenance") for server in reply.servers)
@@ -223,10 +223,10 @@ def test_doctor_reports_an_outdated_configuration(cluster_ini: Path, client: Mem
         ("127.0.0.1:7403", ConnectionFailed("cannot connect")),
     ]
     told = run("doctor").output
-    assert f"{cluster_ini}: it is old: m4 leads, at an address that it does not have" in told
+    assert f"{cluster_ini}: out of date: the address of the leader, m4, is not listed" in told
     assert "none leads" not in told
     client.down = NoQuorum("no master leads")
-    assert "it is old" not in run("doctor").output
+    assert "out of date" not in run("doctor").output
 
 
 def test_space_of_unfinished_puts_is_shown(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
@@ -234,7 +234,7 @@ def test_space_of_unfinished_puts_is_shown(cluster_ini: Path, client: MemoryClie
     space = msgspec.structs.replace(NO_SPACE, unclaimed_count=3, unclaimed_stored_size=5 << 30)
     client.status_reply = healthy_status(space)
     assert "5.0 GiB, of unfinished puts" in run("status").output
-    assert "5.0 GiB of unfinished puts" in run("doctor").output
+    assert "5.0 GiB in unfinished uploads" in run("doctor").output
     assert "Unfinished puts:          5.0 GiB of 3 chunks" in run("admin", "report").output
     assert "unfinished  5.0G  3 chunks of active uploads" in run("df", "-h").output
     assert json.loads(run("df", "--json").output)["unclaimed_stored_size"] == 5 << 30

@@ -25,7 +25,7 @@ from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]
 CONFIG = parse_config(DEFAULT_CONFIG.read_text("utf-8"), Path("/srv/cluster.ini"))
-LAST_WORDS = {"m2": "it ended: cluster.ini lacks master m3", "m3": "its log says: this disk was replaced"}
+LAST_WORDS = {"m2": "exited: cluster.ini lacks master m3", "m3": "its log says: this disk was replaced"}
 
 
 def change_masters(client: MemoryClient, **changes: Any) -> None:
@@ -161,24 +161,24 @@ def test_empty_metadata_with_populated_servers_is_never_healthy(client: MemoryCl
     result = run("status")
     assert result.exit_code == 1
     first, second = result.output.splitlines()[:2]
-    assert "hold 1204 replicas of another state: the masters' disks are missing" in first
-    assert "mount their disks or bring their folders back" in second
+    assert "hold 1204 replicas from a different master state: the masters' disks are missing" in first
+    assert "mount their disks or restore their data directories" in second
     assert f"m1 in {tmp_path}/dfs-data/m1" in second
-    assert "store nothing" in second
+    assert "do not store anything" in second
 
 
 def test_chunks_newer_than_an_imported_export_are_a_note(client: MemoryClient, run: Run) -> None:
     change_cluster(client, stray_count=3, space={"file_count": 900, "chunk_count": 800})
     result = run("status")
     assert result.exit_code == 0
-    assert "strays: 3 replicas of another state of the masters are kept" in result.output
+    assert "strays: keeping 3 replicas from a different master state" in result.output
 
 
 def test_many_chunks_newer_than_an_imported_export_are_identified(client: MemoryClient, run: Run) -> None:
     change_cluster(client, stray_count=1204, is_imported=True, space={"file_count": 9, "chunk_count": 8})
     result = run("status")
     assert result.exit_code == 0
-    assert "strays: 1204 replicas of chunks that were written after the imported export are kept" in result.output
+    assert "strays: keeping 1204 replicas written after the imported export" in result.output
     check_state(
         parse_config(DEFAULT_CONFIG.read_text("utf-8"), Path("/srv/cluster.ini")), cast(DfsClient, client), wait_s=0.0
     )
@@ -193,7 +193,7 @@ def test_up_does_not_report_healthy_with_empty_metadata(client: MemoryClient) ->
     change_cluster(client, space={"chunk_count": 0})
     check_state(CONFIG, cast(DfsClient, client), wait_s=0.0)
     change_cluster(client, stray_count=7)
-    with pytest.raises(DfsError, match=r"7 replicas of another state.*m1 in /srv/dfs-data/m1"):
+    with pytest.raises(DfsError, match=r"7 replicas from a different master state.*m1 in /srv/dfs-data/m1"):
         check_state(CONFIG, cast(DfsClient, client))
 
 
@@ -210,7 +210,7 @@ def test_a_full_cluster_is_not_healthy(client: MemoryClient, run: Run) -> None:
     change_cluster(client, lambda server: msgspec.structs.replace(server, free=1 << 20))
     result = run("status")
     assert result.exit_code == 1
-    assert result.output.startswith("degraded: full: 0 of 4 chunk servers have room")
+    assert result.output.startswith("degraded: full: 0 of 4 chunk servers have space")
     assert describe_disks(CONFIG, cast(DfsClient, client))[0].startswith("full")
 
 
@@ -243,7 +243,7 @@ def test_exit_reason_of_a_local_daemon_is_shown(
     monkeypatch.setattr(LocalCluster, "last_words", lambda _self: LAST_WORDS)
     first, second, third, *_ = run("status").output.splitlines()
     assert first == "degraded: master m2 does not answer"
-    assert second == "m2: it ended: cluster.ini lacks master m3"
+    assert second == "m2: exited: cluster.ini lacks master m3"
     assert third == "", "m3 has recovered"
     assert json.loads(run("status", "--json").output)["reasons"] == {"m2": LAST_WORDS["m2"]}
 

@@ -422,7 +422,7 @@ def test_port_conflict_suggests_free_ports(tmp_path: Path) -> None:
         for _ in range(3):
             path.write_text(DEFAULT_CONFIG.read_text("utf-8"))
             hint = LocalCluster(load_config(path))._own_ports_hint()
-            subprocess.run(hint.partition("its own: ")[2], shell=True, check=True)
+            subprocess.run(hint.partition("different ports: ")[2], shell=True, check=True)
             config = load_config(path)
             addresses = [node.address for node in (*config.masters, *config.chunk_servers)]
             ports = [split_address(address)[1] for address in addresses]

@@ -17,11 +17,11 @@ from dfs.client.inspection import NodeAnswer
 from dfs.config import ClusterConfig, parse_config
 from dfs.errors import AuthenticationFailed, ConfigError, ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.ids import ServerId
-from dfs.local.cluster_findings import full_text, judge_cluster, judge_masters, judge_nodes
+from dfs.local.cluster_findings import diagnose_cluster, diagnose_masters, diagnose_nodes, full_text
 from dfs.local.findings import Finding, Level
-from dfs.local.machine import is_writable_by_others, look_at_machine, measure_sync
-from dfs.local.machine_findings import DirectoryFacts, MachineFacts, judge_config, judge_machine, judge_secret
-from dfs.local.state_findings import judge_folders, judge_state
+from dfs.local.machine import inspect_machine, is_writable_by_others, measure_sync
+from dfs.local.machine_findings import DirectoryFacts, MachineFacts, diagnose_config, diagnose_machine, diagnose_secret
+from dfs.local.state_findings import diagnose_empty_masters, diagnose_state
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import (
     DiskReport,
@@ -67,7 +67,7 @@ def problems(findings: Iterable[Finding]) -> list[str]:
 
 
 def test_good_layout_has_no_warnings() -> None:
-    assert problems(judge_config(config_of("ABCD", "1122"))) == []
+    assert problems(diagnose_config(config_of("ABCD", "1122"))) == []
 
 
 @pytest.mark.parametrize(
@@ -96,18 +96,18 @@ def test_good_layout_has_no_warnings() -> None:
     ],
 )
 def test_risky_configuration_is_reported(config: ClusterConfig, expected: list[str]) -> None:
-    assert problems(judge_config(config)) == expected
+    assert problems(diagnose_config(config)) == expected
 
 
 def test_secret_file_and_its_directory_are_checked() -> None:
-    assert problems(judge_secret("/s", None)) == []
-    assert problems(judge_secret("/s", ConfigError("/s has mode 0644"))) == ["FAIL secret: /s has mode 0644"]
-    assert problems(judge_secret("/s", None, is_folder_open=True)) == [
+    assert problems(diagnose_secret("/s", None)) == []
+    assert problems(diagnose_secret("/s", ConfigError("/s has mode 0644"))) == ["FAIL secret: /s has mode 0644"]
+    assert problems(diagnose_secret("/s", None, is_directory_writable=True)) == [
         "WARN secret: its directory is writable by other users"
     ]
-    (found,) = judge_secret("/my secrets/s", None, is_folder_open=True)
+    (found,) = diagnose_secret("/my secrets/s", None, is_directory_writable=True)
     assert found.todo == "run `chmod go-w '/my secrets'`"
-    assert problems(judge_secret("/s", None, is_edited=True)) == ["WARN secret: begins with a byte-order mark"]
+    assert problems(diagnose_secret("/s", None, is_edited=True)) == ["WARN secret: begins with a byte-order mark"]
 
 
 # --- this machine -------------------------------------------------------------------------------------
@@ -149,32 +149,34 @@ HEALTHY = DirectoryFacts(
     ],
 )
 def test_data_directory_findings(directory: DirectoryFacts, expected: list[str]) -> None:
-    assert problems(judge_machine(MachineFacts((directory,)), config_of("ABCD", "1122"))) == expected
+    assert problems(diagnose_machine(MachineFacts((directory,)), config_of("ABCD", "1122"))) == expected
 
 
 def test_missing_directory_with_a_suspicious_path_fails() -> None:
     config = replace(config_of("ABCD", "1122"), misread_folders=((Path("/d"), "a list"),))
     missing = MachineFacts((replace(HEALTHY, exists=False, sync_s=None),))
-    assert problems(judge_machine(missing, config)) == ["FAIL disk: does not exist"]
+    assert problems(diagnose_machine(missing, config)) == ["FAIL disk: does not exist"]
 
 
 def test_shared_disk_is_reported_and_checked_once() -> None:
     directories = (HEALTHY, replace(HEALTHY, path="/e", sync_s=1e-6), replace(HEALTHY, node="c2", path="/f"))
-    assert problems(judge_machine(MachineFacts(directories), config_of())) == ["WARN disk: /d, /e are on one disk"]
+    assert problems(diagnose_machine(MachineFacts(directories), config_of())) == ["WARN disk: /d, /e are on one disk"]
 
 
 def test_limit_and_memory_findings() -> None:
     config = config_of()
     facts = MachineFacts((), {"m1": 1024, "c1": 65536}, 4 * GIB, 60, 2, has_master=True)
-    assert problems(judge_machine(facts, config)) == [
+    assert problems(diagnose_machine(facts, config)) == [
         "WARN limits: at most 1024 open files",
         "WARN memory: 2: memory overcommit is disabled",
         "WARN memory: 60, with 4096 MiB of swap",
     ]
     named = MachineFacts(loopback_names={"node1": "127.0.1.1"})
-    assert problems(judge_machine(named, config)) == ["WARN ports: the host name resolves to 127.0.1.1 on this machine"]
-    assert problems(judge_machine(replace(facts, has_master=False, descriptors={}), config)) == []
-    assert problems(judge_machine(replace(facts, swappiness=1, overcommit=0, descriptors={}), config)) == []
+    assert problems(diagnose_machine(named, config)) == [
+        "WARN ports: the host name resolves to 127.0.1.1 on this machine"
+    ]
+    assert problems(diagnose_machine(replace(facts, has_master=False, descriptors={}), config)) == []
+    assert problems(diagnose_machine(replace(facts, swappiness=1, overcommit=0, descriptors={}), config)) == []
 
 
 def test_machine_inspection_leaves_no_files(tmp_path: Path) -> None:
@@ -182,7 +184,7 @@ def test_machine_inspection_leaves_no_files(tmp_path: Path) -> None:
     directory = tmp_path / "m1"
     directory.mkdir()
     config = replace(config, run_dir=tmp_path / "run", masters=(replace(config.masters[0], data_dir=directory),))
-    facts = look_at_machine(config)
+    facts = inspect_machine(config)
     assert [(fact.node, fact.exists) for fact in facts.directories] == [
         ("m1", True),
         *[(f"c{number}", False) for number in range(1, 5)],
@@ -204,10 +206,10 @@ def test_other_users_directory_is_foreign_except_to_root() -> None:
         directory.mkdir()
         os.chown(above, 1000, -1)
         config = replace(config, run_dir=directory, masters=(replace(config.masters[0], data_dir=directory),))
-        assert not look_at_machine(config).directories[0].is_foreign
+        assert not inspect_machine(config).directories[0].is_foreign
         os.seteuid(1001)
         try:
-            assert look_at_machine(config).directories[0].is_foreign
+            assert inspect_machine(config).directories[0].is_foreign
         finally:
             os.seteuid(0)
 
@@ -276,7 +278,7 @@ def nodes(*answers: NodeAnswer) -> dict[str, NodeAnswer]:
     ],
 )
 def test_node_findings(answers: dict[str, NodeAnswer], expected: list[str]) -> None:
-    assert problems(judge_nodes(answers, "1.0")) == expected
+    assert problems(diagnose_nodes(answers, "1.0")) == expected
 
 
 def test_exited_daemon_is_reported_with_its_reason() -> None:
@@ -284,7 +286,7 @@ def test_exited_daemon_is_reported_with_its_reason() -> None:
         unreachable("m1", ConnectionFailed("connection refused")),
         unreachable("m2", ConnectionFailed("connection refused")),
     )
-    assert problems(judge_nodes(answers, "1.0", {"m1": "exited: no room"})) == [
+    assert problems(diagnose_nodes(answers, "1.0", {"m1": "exited: no room"})) == [
         "FAIL ports: exited: no room",
         "FAIL ports: connection refused",
     ]
@@ -292,7 +294,7 @@ def test_exited_daemon_is_reported_with_its_reason() -> None:
 
 def test_wrong_secret_takes_precedence_over_a_logged_reason() -> None:
     answers = nodes(unreachable("m1", AuthenticationFailed("wrong secret")))
-    assert problems(judge_nodes(answers, "1.0", {"m1": "its log says: start with an empty data_dir"})) == [
+    assert problems(diagnose_nodes(answers, "1.0", {"m1": "its log says: start with an empty data_dir"})) == [
         "FAIL ports: wrong secret"
     ]
 
@@ -300,27 +302,29 @@ def test_wrong_secret_takes_precedence_over_a_logged_reason() -> None:
 def test_unreachable_node_is_reported_with_its_start_command() -> None:
     refused = ConnectionFailed("connection refused")
     several = nodes(*(replace(unreachable(name, refused), role="master") for name in ("m1", "m2")))
-    assert "`systemctl start dfs-master@m2`" in list(judge_nodes(several, "1.0"))[1].todo
+    assert "`systemctl start dfs-master@m2`" in list(diagnose_nodes(several, "1.0"))[1].todo
     here = {name: NodeAnswer(f"127.0.0.1:{port}", error=refused) for name, port in (("m1", 7401), ("c1", 7421))}
-    assert all("`dfs up`" in found.todo and "systemctl" not in found.todo for found in judge_nodes(here, "1.0"))
+    assert all("`dfs up`" in found.todo and "systemctl" not in found.todo for found in diagnose_nodes(here, "1.0"))
 
 
 def test_advice_for_a_hung_process_is_to_kill_it_first() -> None:
-    (found,) = judge_nodes(nodes(unreachable("m1", DeadlineExceeded("waited; allow more time with --timeout"))), "1.0")
+    (found,) = diagnose_nodes(
+        nodes(unreachable("m1", DeadlineExceeded("waited; allow more time with --timeout"))), "1.0"
+    )
     assert "--timeout" not in found.what
     assert found.todo.index("kill it") < found.todo.index("`dfs up`")
 
 
 def test_unresolvable_host_does_not_suggest_starting_the_node() -> None:
     error = connect_error("m1:1", socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"))
-    (found,) = judge_nodes(nodes(unreachable("m1", error)), "1.0")
+    (found,) = diagnose_nodes(nodes(unreachable("m1", error)), "1.0")
     assert "/etc/hosts" in found.todo
     assert "start" not in found.todo
 
 
 def test_local_clock_skew_is_reported() -> None:
     answers = nodes(answer("m1", offset_s=9.0), answer("m2", offset_s=9.0))
-    (bad,) = [finding for finding in judge_nodes(answers, "1.0") if finding.level is not Level.OK]
+    (bad,) = [finding for finding in diagnose_nodes(answers, "1.0") if finding.level is not Level.OK]
     assert (bad.where, bad.what) == ("this machine", "9.0 s behind the others")
 
 
@@ -333,7 +337,7 @@ def master(name: str, role: str = "follower", *, applied: int = 500, checkpoint:
 
 def test_full_quorum_is_ok() -> None:
     masters = [master("m1", "leader"), master("m2"), master("m3")]
-    findings = list(judge_masters(masters, {}, {"m1": None}))
+    findings = list(diagnose_masters(masters, {}, {"m1": None}))
     assert problems(findings) == []
     assert findings[0].what == "3 of 3 masters are voting, 2 are needed; m1 is the leader"
 
@@ -341,34 +345,34 @@ def test_full_quorum_is_ok() -> None:
 def test_master_findings() -> None:
     down = ConnectionFailed("connection refused")
     two = [master("m1", "leader"), master("m2")]
-    (lost,) = [finding for finding in judge_masters(two, {"m3": down}, {}) if finding.level is not Level.OK]
+    (lost,) = [finding for finding in diagnose_masters(two, {"m3": down}, {}) if finding.level is not Level.OK]
     assert lost.why == "one more failure stops all writes"
-    assert problems(judge_masters([master("m2", "candidate")], {"m1": down, "m3": down}, {})) == [
+    assert problems(diagnose_masters([master("m2", "candidate")], {"m1": down, "m3": down}, {})) == [
         "FAIL quorum: 1 of 3 masters is voting, 2 are needed; no leader"
     ]
     old = [msgspec.structs.replace(master(name), leader="") for name in ("m1", "m2", "m3")]
-    assert problems(judge_masters(old, {}, {}, {"m1": "its log says: this disk was replaced"})) == [
+    assert problems(diagnose_masters(old, {}, {}, {"m1": "its log says: this disk was replaced"})) == [
         "FAIL quorum: 3 of 3 masters are voting, 2 are needed; no leader",
         "FAIL quorum: its log says: this disk was replaced",
     ]
-    assert problems(judge_masters([*two, master("m3", "joining")], {}, {})) == [
+    assert problems(diagnose_masters([*two, master("m3", "joining")], {}, {})) == [
         "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
         "WARN journal: the master is joining",
     ]
     joining = [*two, master("m3", "joining")]
-    assert problems(judge_masters(joining, {}, {}, {"m3": "its log says: this disk was replaced"}))[1:] == [
+    assert problems(diagnose_masters(joining, {}, {}, {"m3": "its log says: this disk was replaced"}))[1:] == [
         "WARN journal: the master is joining; its log says: this disk was replaced"
     ]
     lagging = [master("m1", "leader", applied=3_000_000, checkpoint=2_900_000), master("m2", applied=10), master("m3")]
-    assert problems(judge_masters(lagging, {}, {})) == [
+    assert problems(diagnose_masters(lagging, {}, {})) == [
         "WARN journal: 2999990 log entries behind the leader",
         "WARN journal: 2999500 log entries behind the leader",
     ]
     stuck = [master("m1", "leader", applied=3_000_000), master("m2", applied=3_000_000, checkpoint=2_900_000)]
-    assert problems(judge_masters(stuck, {}, {})) == ["WARN journal: 3000000 log entries since its last checkpoint"]
-    assert problems(judge_masters(two, {}, {"m2": down})) == ["WARN ports: connection refused"]
+    assert problems(diagnose_masters(stuck, {}, {})) == ["WARN journal: 3000000 log entries since its last checkpoint"]
+    assert problems(diagnose_masters(two, {}, {"m2": down})) == ["WARN ports: connection refused"]
     lost = msgspec.structs.replace(master("m3"), leader="")
-    assert problems(judge_masters([*two, lost], {}, {})) == [
+    assert problems(diagnose_masters([*two, lost], {}, {})) == [
         "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
         "FAIL quorum: has no contact with the leader, m1",
     ]
@@ -394,9 +398,9 @@ def report(*loads: ServerLoad) -> GetReportReply:
 
 def test_server_and_chunk_findings() -> None:
     config = config_of("AB", "12", replication="2")
-    assert problems(judge_cluster(status(chunk_server(1), chunk_server(2)), report(), config)) == []
+    assert problems(diagnose_cluster(status(chunk_server(1), chunk_server(2)), report(), config)) == []
     sick = status(chunk_server(1, "dead"), chunk_server(3, "late", "failed"), missing=2, under=3)
-    assert problems(judge_cluster(sick, report(), config)) == [
+    assert problems(diagnose_cluster(sick, report(), config)) == [
         "WARN servers: listed in cluster.ini but never registered",
         "FAIL servers: dead: no heartbeat for 31 s",
         "WARN servers: late: no heartbeat for 31 s",
@@ -404,7 +408,7 @@ def test_server_and_chunk_findings() -> None:
         "FAIL chunks: 2 of 9 chunks have no live replica",
     ]
     full = status(chunk_server(1, disk="full"), under=3)
-    assert problems(judge_cluster(full, report(), None)) == [
+    assert problems(diagnose_cluster(full, report(), None)) == [
         "WARN disk: full: why",
         "FAIL space: full: 0 of 1 chunk server has space for another chunk, so no file can be stored",
         "WARN chunks: 3 of 9 chunks are under-replicated",
@@ -425,13 +429,13 @@ def test_cluster_is_full_when_too_few_servers_fit_a_chunk() -> None:
 def test_a_cluster_that_is_stopped_is_one_finding() -> None:
     refused = ConnectionFailed("connection refused")
     here = {name: NodeAnswer(f"127.0.0.1:{port}", error=refused) for name, port in (("m1", 7401), ("c1", 7421))}
-    (found,) = judge_nodes(here, "1.0")
+    (found,) = diagnose_nodes(here, "1.0")
     assert (found.where, found.what) == ("c1, m1", "no node responds")
 
 
 def test_rejected_server_is_reported_with_its_reason() -> None:
     words = {"c1": "its log says: no working data directory"}
-    findings = judge_cluster(status(chunk_server(1, "dead"), chunk_server(2)), report(), None, words)
+    findings = diagnose_cluster(status(chunk_server(1, "dead"), chunk_server(2)), report(), None, words)
     (dead,) = [finding for finding in findings if finding.level is Level.FAIL]
     assert dead.what == "dead: no heartbeat for 31 s; its log says: no working data directory"
     assert dead.todo.startswith("fix the logged cause")
@@ -440,13 +444,13 @@ def test_rejected_server_is_reported_with_its_reason() -> None:
 def test_chunks_with_one_replica_are_reported() -> None:
     known = status(chunk_server(1), chunk_server(2), under=3)
     single = msgspec.structs.replace(known, space=msgspec.structs.replace(known.space, single=2))
-    assert problems(judge_cluster(single, report(), None)) == [
+    assert problems(diagnose_cluster(single, report(), None)) == [
         "WARN chunks: 2 of 9 chunks have only one replica, 3 are under-replicated"
     ]
 
 
 def test_replicas_min_of_one_is_a_warning() -> None:
-    (found,) = problems(judge_config(config_of("ABCD", "1122", replicas_min="1")))
+    (found,) = problems(diagnose_config(config_of("ABCD", "1122", replicas_min="1")))
     assert "a file may be stored on only one machine" in found
 
 
@@ -460,10 +464,10 @@ def test_findings_use_correct_singular_forms() -> None:
     blocked = HealingStatus(blocked_count=1, blocked_reason="no room")
     statuses = [msgspec.structs.replace(known, space=space, healing=blocked) for space in spaces]
     findings = [
-        *judge_config(config),
-        *judge_masters([master("m1", "leader", applied=2, checkpoint=1)], {}, {}),
-        *judge_masters([], {"m1": ConnectionFailed("silent")}, {}),
-        *(finding for cluster in statuses for finding in judge_cluster(cluster, report(), config)),
+        *diagnose_config(config),
+        *diagnose_masters([master("m1", "leader", applied=2, checkpoint=1)], {}, {}),
+        *diagnose_masters([], {"m1": ConnectionFailed("silent")}, {}),
+        *(finding for cluster in statuses for finding in diagnose_cluster(cluster, report(), config)),
     ]
     texts = [finding.what for finding in findings]
     assert "1 master, 1 chunk server, replication 1" in texts
@@ -477,7 +481,7 @@ def test_findings_use_correct_singular_forms() -> None:
 def state_findings(
     cluster: GetClusterStatusReply, masters: list[MasterStatus], config: ClusterConfig | None
 ) -> list[Finding]:
-    found = list(judge_state(masters, (0, 0), cluster, config))
+    found = list(diagnose_state(masters, (0, 0), cluster, config))
     problems(found)
     return found
 
@@ -495,11 +499,13 @@ def test_missing_master_state_fails_with_recovery_steps() -> None:
 
 def test_empty_masters_are_reported_with_their_directories() -> None:
     alone = [master("m1"), master("m2", "joining"), master("m3", "joining")]
-    (found,) = judge_folders(alone, config_of())
+    (found,) = diagnose_empty_masters(alone, config_of())
     assert found.what == "m2 (/m2), m3 (/m3) found no state in data_dir"
     assert "mount the disk" in found.todo
-    assert list(judge_folders([master("m1", "leader"), *alone[1:]], None)) == [], "they fetch it from the leader"
-    assert list(judge_folders(alone[1:], None)) == [], "a new cluster"
+    assert list(diagnose_empty_masters([master("m1", "leader"), *alone[1:]], None)) == [], (
+        "they fetch it from the leader"
+    )
+    assert list(diagnose_empty_masters(alone[1:], None)) == [], "a new cluster"
 
 
 def test_upgrade_findings_at_each_stage() -> None:
@@ -529,11 +535,11 @@ def test_clock_skew_comes_from_heartbeats_without_cluster_ini() -> None:
 
 def test_unexpected_errors_are_reported() -> None:
     odd = msgspec.structs.replace(chunk_server(1), unexpected_count=3)
-    assert problems(judge_cluster(status(odd), report(), None)) == [
+    assert problems(diagnose_cluster(status(odd), report(), None)) == [
         "WARN errors: 3 unexpected errors since the daemon started"
     ]
     masters = [master("m1", "leader"), msgspec.structs.replace(master("m2"), unexpected_count=1), master("m3")]
-    (found,) = [finding for finding in judge_masters(masters, {}, {}) if finding.level is not Level.OK]
+    (found,) = [finding for finding in diagnose_masters(masters, {}, {}) if finding.level is not Level.OK]
     assert (found.where, found.topic) == ("m2", "errors")
 
 
@@ -543,7 +549,7 @@ def test_maintenance_warns_and_blocked_repair_fails() -> None:
     blocked = msgspec.structs.replace(
         status(away, slow), healing=HealingStatus(blocked_count=4, blocked_reason="no server has space")
     )
-    assert problems(judge_cluster(blocked, report(), None)) == [
+    assert problems(diagnose_cluster(blocked, report(), None)) == [
         "WARN servers: dead, as expected in mode maintenance",
         "WARN servers: slow: a small write with fsync takes 700 ms",
         "FAIL repair: 4 chunks cannot be re-replicated: no server has space",
@@ -553,7 +559,7 @@ def test_maintenance_warns_and_blocked_repair_fails() -> None:
 def test_slow_disks_and_corruption_are_reported() -> None:
     one = chunk_server(1)
     load = ServerLoad(one.info.server_id, 0, 900, 0, 0, ScrubStatus(corrupt_count=3))
-    assert problems(judge_cluster(status(one), report(load), None)) == [
+    assert problems(diagnose_cluster(status(one), report(load), None)) == [
         "WARN disk: a small write with fsync takes 900 ms on its slowest disk",
         "WARN disk: 3 replicas were found corrupt since the server started",
     ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.local.findings import exit_reason_in, join_failure_in, told_together
+from dfs.local.findings import exit_reason_in, group_by_message, join_failure_in
 
 STAMP = "2026-12-18T03:00:00.000Z"
 STARTED = f"{STAMP} INFO m1 master master_started address=127.0.0.1:7401"
@@ -63,4 +63,4 @@ def test_join_failure_is_cleared_once_the_daemon_joins() -> None:
 
 
 def test_identical_messages_share_a_line() -> None:
-    assert told_together({"m1": "no room", "c1": "gone", "m2": "no room"}) == ["m1, m2: no room", "c1: gone"]
+    assert group_by_message({"m1": "no room", "c1": "gone", "m2": "no room"}) == ["m1, m2: no room", "c1: gone"]
