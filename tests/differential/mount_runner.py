@@ -269,7 +269,7 @@ class Run:
         if step.name in ("chown", "lchown") and step.arguments[1:] == (-1, -1):
             mode = self._local[step.process].call("stat_field", step.arguments[0], "st_mode")
             return isinstance(mode, int) and bool(mode & (stat.S_ISUID | stat.S_ISGID)) and intended("mount-chown-noop")
-        if step.name == "fallocate" and step.arguments[0] in files and step.arguments[1] != "0":
+        if step.name == "fallocate" and step.arguments[0] in files and "PUNCH_HOLE" in step.arguments[1]:
             # Local file systems disagree on whether a hole past the end of the file changes its mtime.
             return step.arguments[2] >= files[step.arguments[0]][1].st_size
         return False

@@ -85,7 +85,7 @@ def test_mount_all_mounts_an_entry_once(run: Script, source: str) -> None:
 def test_commands_recognise_an_entry_as_a_mount_of_their_cluster(run: Script, source: str) -> None:
     done = run('mount "$M"; ! dfs moveFromLocal -f "$M/file" /projects/file; cat "$M/file"', source=source)
     assert done.stdout == "text\n"
-    assert "itself" in done.stderr
+    assert "same file" in done.stderr
 
 
 @pytest.mark.parametrize(("options", "output"), [("defaults", "text\n"), ("no_allow_other", "denied\n")])
