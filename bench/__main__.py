@@ -1,4 +1,4 @@
-"""`python -m bench`: measure dfs, with clients on another machine first, beside the machine's own limits."""
+"""`python -m bench`: benchmark dfs against local baselines, another file system or another checkout."""
 
 from __future__ import annotations
 
@@ -12,75 +12,84 @@ from typing import Final
 import msgspec
 from rich.console import Console
 
-from bench import growth, page, pair, table
+from bench import page, pair, table
 from bench.demo import Failure
 from bench.groups import GROUPS, Plan, measure
-from bench.network import Network, laid_out
-from bench.rounds import FULL, QUICK, TINY
-from bench.signals import unwind_when_told
+from bench.network import Network, network_namespaces
+from bench.rounds import FULL, PAGE, QUICK, TINY
+from bench.signals import exit_on_signals
+from bench.state_scale import memory_per_file
 from dfs.errors import DfsError
 
-PRESETS: Final = {"full": FULL, "quick": QUICK, "tiny": TINY}
-PAIR_ROUNDS_MIN: Final = 3  # fewer have no median
-PLAIN_WIDTH: Final = 170  # of a table that goes into a file
+PRESETS: Final = {"full": FULL, "page": PAGE, "quick": QUICK, "tiny": TINY}
+PAIR_ROUNDS_MIN: Final = 3  # for a meaningful median
+PLAIN_WIDTH: Final = 170  # table width when stdout is not a terminal
 
 
 def chosen_groups(text: str) -> list[str]:
-    """Return the groups of a comma-separated list, in their order."""
+    """Parse a comma-separated list of groups and return them in the order in which they run."""
     names = [name.strip() for name in text.split(",") if name.strip()]
     if unknown := sorted(set(names) - set(GROUPS)):
-        raise argparse.ArgumentTypeError(f"no such group: {', '.join(unknown)}; there are {', '.join(GROUPS)}")
+        raise argparse.ArgumentTypeError(f"unknown group: {', '.join(unknown)}; choose from {', '.join(GROUPS)}")
     return [name for name in GROUPS if name in names]
 
 
 def parsed() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench",
-        description="Measure dfs beside the machine's own limits: by clients on another machine than the servers "
-        "(as root: in a network namespace), then by clients on the servers' machine.",
+        description="Benchmark dfs against local baselines such as cp and a raw socket. When run as root, it measures "
+        "remote clients (in a separate network namespace) as well as clients on the servers' host.",
     )
-    parser.add_argument("--preset", choices=PRESETS, default="full", help="how much is done (default full)")
-    parser.add_argument("--rounds", type=int, help="rounds that count, after one that does not")
-    parser.add_argument("--only", type=chosen_groups, default=list(GROUPS), metavar="GROUPS", help=", ".join(GROUPS))
-    parser.add_argument("--json", type=Path, metavar="FILE", default=Path("build/bench.json"), help="all figures")
+    parser.add_argument("--preset", choices=PRESETS, help="workload sizes (default: full, or page with --page)")
+    parser.add_argument("--rounds", type=int, help="number of measured rounds, excluding the warm-up")
+    parser.add_argument("--only", type=chosen_groups, metavar="GROUPS", help=f"any of: {', '.join(GROUPS)}")
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", default=Path("build/bench.json"), help="where to save the results"
+    )
     parser.add_argument(
         "--against",
         type=Path,
         metavar="DIR",
-        help="a peer's mount: the same is done there. Its idle servers take processor time all along: for figures of "
-        "dfs alone, stop them and leave this out",
+        help="run the same workloads in DIR, a mount of another file system (the peer). Its idle servers use CPU time "
+        "during the whole run",
     )
-    parser.add_argument("--peer", metavar="TEXT", default="", help="what the page says that the peer is")
+    parser.add_argument("--peer", metavar="NAME", default="", help="name and version of the peer, for the page")
+    parser.add_argument("--peer-note", metavar="TEXT", default="", help="how the peer is configured, for the page")
     parser.add_argument(
-        "--page", type=Path, metavar="FILE", help="measure how cost grows, too, and write a page of all"
+        "--page", type=Path, metavar="FILE", help="run only the workloads of the performance page and write it to FILE"
     )
-    parser.add_argument("--pair", type=Path, metavar="CHECKOUT", help="compare with another checkout of dfs, in turns")
+    parser.add_argument("--pair", type=Path, metavar="CHECKOUT", help="alternate with another checkout of dfs")
     given = parser.parse_args()
     if given.pair is not None and (given.against is not None or given.page is not None):
-        parser.error("--pair compares two versions of dfs alone: leave --against and --page out")
+        parser.error("--pair cannot be combined with --against or --page")
+    if given.page is not None and given.only is not None:
+        parser.error("--page cannot be combined with --only")
     if given.pair is not None and not (given.pair / "dfs" / "__init__.py").is_file():
-        parser.error(f"{given.pair} is no checkout of dfs")
+        parser.error(f"{given.pair} is not a checkout of dfs")
     if given.rounds is not None and given.rounds < 1:
-        parser.error("at least one round must count")
+        parser.error("--rounds must be at least 1")
     if given.against is not None and not given.against.is_dir():
-        parser.error(f"{given.against} is no directory")
+        parser.error(f"{given.against} is not a directory")
     if given.page is not None and importlib.util.find_spec("matplotlib") is None:
-        parser.error("the page has plots, which need matplotlib; make performance installs it")
+        parser.error("--page requires matplotlib; `make performance` installs it")
     return given
 
 
 def planned(given: argparse.Namespace, network: Network) -> Plan:
-    sizes = PRESETS[given.preset]
+    preset = given.preset or ("full" if given.page is None else "page")
+    sizes = PRESETS[preset]
     if given.pair is not None:
         sizes = replace(sizes, rounds=max(PAIR_ROUNDS_MIN, sizes.rounds))
     if given.rounds is not None:
         sizes = replace(sizes, rounds=given.rounds)
     against = "" if given.against is None else str(given.against.resolve())
-    return Plan(given.preset, sizes, tuple(given.only), network, against)
+    if given.page is not None:
+        return Plan(preset, sizes, page.GROUPS, network, against, page.required_keys(sizes, network))
+    return Plan(preset, sizes, tuple(GROUPS if given.only is None else given.only), network, against)
 
 
 def run(given: argparse.Namespace, console: Console) -> None:
-    with laid_out() as network:
+    with network_namespaces() as network:
         plan = planned(given, network)
         if given.pair is not None:
             this, other = pair.measure_pair(plan, given.pair)
@@ -88,24 +97,24 @@ def run(given: argparse.Namespace, console: Console) -> None:
             other.save(given.json.with_stem(f"{given.json.stem}-other"))
             pair.show(this, other, console)
             return
-        report = measure(plan)
+        report = msgspec.structs.replace(measure(plan), peer=given.peer, peer_note=given.peer_note)
         report.save(given.json)
-        if given.page is not None:
-            report = msgspec.structs.replace(report, curves=growth.measure(given.preset, network))
-            report.save(given.json)
-            page.write(report, given.page, given.peer)
+    if given.page is not None:
+        report = msgspec.structs.replace(report, memory_per_file=memory_per_file(plan.sizes.master_files))
+        report.save(given.json)
+        page.write(report, given.page)
     table.show(report, console)
 
 
 def main() -> None:
     given = parsed()
-    unwind_when_told()
+    exit_on_signals()
     console = Console()
     try:
         run(given, console if console.is_terminal else Console(width=PLAIN_WIDTH))
     except (Failure, DfsError, OSError) as error:
         sys.exit(f"FAILED: {error}")
-    print(f"all figures: {given.json}")
+    print(f"results saved to {given.json}")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""What each workload should reach, as data: the one table against which every run is judged.
+"""Performance targets of the workloads, and their evaluation.
 
-All aims are for clients on another machine than the servers. An aim is a rate, or a ratio to something measured in the
-same run: on other hardware only the ratios mean something (the rates are for 2 cores with an SSD).
+All targets apply to remote clients. A target is either an absolute rate (for 2 CPUs and an SSD) or a ratio to a
+baseline from the same run. Only the ratios are meaningful on other hardware.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from typing import Final
 
 from bench.figures import Figure, Key, Report
 
-DFS: Final = "dfs"  # by a client on another machine than the servers
-BESIDE: Final = "dfs, same machine"  # by one on theirs, which chunk servers hand their open files to
+DFS: Final = "dfs"  # a remote client
+COLOCATED: Final = "dfs, same machine"  # a client on the chunk servers' host, which uses short-circuit reads
 PEER: Final = "peer"
-MOUNTED: Final = "mounted: "  # what workloads begin with that are done through a mounted folder
+MOUNTED: Final = "mounted: "  # prefix of the workloads that run on a mount
 
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    """`at_least` times the rate of `against`; with nothing there, a rate in the workload's own unit."""
+    """A target: `at_least` times the rate of the baseline `against`, or an absolute rate if there is no baseline."""
 
     workload: str
     at_least: float
@@ -33,7 +33,7 @@ class Aim:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """An aim beside what was reached, both as rates or both as ratios."""
+    """A target and the measured value, both as rates or both as ratios."""
 
     aim: Aim
     reached: float
@@ -45,7 +45,7 @@ class Outcome:
 
     @property
     def share(self) -> float:
-        """What was reached of the aim: 1 is just met."""
+        """The measured value as a fraction of the target."""
         return self.reached / self.aim.at_least
 
 
@@ -76,7 +76,7 @@ AIMS: Final = (
     Aim("append 4 KiB", 5_000, 16),
     Aim("put(dir) of 4 KiB files", 20, against="one by one"),
     Aim("parquet, 3 of 40 columns", 0.6, against="local"),
-    Aim("read by open, processor time", 2_000),  # MiB in a second of the client's: 0.5 ms each
+    Aim("read by open, CPU time", 2_000),  # MiB per second of client CPU time
     Aim("append 1 MiB", 0.5, against="3x local"),
     Aim("stat", 0.4, against=PEER),
     Aim("stat", 0.8, 8, against=PEER),
@@ -105,8 +105,8 @@ AIMS: Final = (
 )
 
 
-def judge(aim: Aim, report: Report) -> Outcome | None:
-    """Return how an aim fared, or nothing when it, or what it is compared with, was not measured."""
+def evaluate(aim: Aim, report: Report) -> Outcome | None:
+    """Evaluate a target. Return None if the workload or its baseline was not measured."""
     figure = report.figure(aim.key)
     if figure is None:
         return None
@@ -119,10 +119,10 @@ def judge(aim: Aim, report: Report) -> Outcome | None:
 
 
 def outcomes(report: Report) -> list[Outcome]:
-    """Return how all aims fared that this run can tell of."""
-    return [outcome for aim in AIMS if (outcome := judge(aim, report)) is not None]
+    """Evaluate every target for which the report has results."""
+    return [outcome for aim in AIMS if (outcome := evaluate(aim, report)) is not None]
 
 
 def ratio(figure: Figure, other: Figure) -> float:
-    """Return how many times as fast a figure is as another one, by their medians."""
+    """Return the ratio of the two medians."""
     return figure.median / other.median if other.median else float("inf")

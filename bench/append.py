@@ -1,8 +1,8 @@
-"""Append of records: one appender and many, beside local appends with fdatasync and a peer.
+"""Record append from one or many clients, compared with local appends and a peer.
 
-`local`: one file, each record written and fdatasynced, one after the other. `3x local`: three files on the same disk,
-each record (or, grouped, each batch of the size that dfs uses) written to all of them and fdatasynced in parallel: what
-three replicas cost without any network. A peer's writers append to one file, each record synced.
+`local` writes and fdatasyncs each record to one file. `3x local` writes each record, or each batch of the size that dfs
+uses, to three files on the same disk and fdatasyncs them in parallel: the cost of three replicas without a network. On
+a peer, all writers append to one file and fsync each record.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.aims import PEER
-from bench.crowd import ONCE, Step, rate, run_crowd
+from bench.clients import ONCE, Step, rate, run_clients
 from bench.figures import Key
 from bench.rounds import Measure, Site
-from bench.targets import TIMEOUT_S, Where, clients_of
+from bench.targets import TIMEOUT_S, Endpoint, clients_of
 from dfs.client import DfsClient
 from dfs.config import MIB
 
 SMALL, LARGE = 4096, MIB
 COPIES = 3
-GROUP = MIB // SMALL  # records in one batch of dfs
-SHARE_AWAITED = 20  # so many times fewer records when each is awaited
+GROUP = MIB // SMALL  # records per dfs batch
+SHARE_AWAITED = 20  # divides the number of records when each append is awaited
 SHARE_LARGE = 80
 UNIT = "records"
 PIPELINED, AWAITED, BIG = "append 4 KiB", "append 4 KiB, each awaited", "append 1 MiB"
@@ -46,19 +46,21 @@ class _Appends:
         yield self._local(AWAITED, "local", 1, SMALL, few, 1)
         yield self._local(AWAITED, "3x local", COPIES, SMALL, few, 1)
         for clients in (1, sizes.appenders):
-            for where in self._clients:
-                yield self._dfs(where, AWAITED, clients, SMALL, few, is_awaited=True)
+            for endpoint in self._clients:
+                yield self._dfs(endpoint, AWAITED, clients, SMALL, few, is_awaited=True)
             if self._site.peer is not None:
                 yield self._peer(AWAITED, self._site.peer, clients, SMALL, few)
         yield self._local(PIPELINED, "3x local, by the MiB", COPIES, SMALL, sizes.records, min(GROUP, sizes.records))
         for clients in (1, sizes.appenders):
-            for where in self._clients:
-                yield self._dfs(where, PIPELINED, clients, SMALL, sizes.records, is_awaited=False)
+            for endpoint in self._clients:
+                yield self._dfs(endpoint, PIPELINED, clients, SMALL, sizes.records, is_awaited=False)
         yield self._local(BIG, "3x local", COPIES, LARGE, large, 1)
-        for where in self._clients:
-            yield self._dfs(where, BIG, 1, LARGE, large, is_awaited=False)
+        for endpoint in self._clients:
+            yield self._dfs(endpoint, BIG, 1, LARGE, large, is_awaited=False)
 
-    def _dfs(self, where: Where, workload: str, clients: int, size: int, count: int, *, is_awaited: bool) -> Measure:
+    def _dfs(
+        self, endpoint: Endpoint, workload: str, clients: int, size: int, count: int, *, is_awaited: bool
+    ) -> Measure:
         each, data = max(1, count // clients), os.urandom(size)
 
         @contextmanager
@@ -67,7 +69,7 @@ class _Appends:
                 DfsClient(self._site.cluster.access, timeout_s=TIMEOUT_S) as client,
                 client.appender("/records") as appender,
             ):
-                appender.append(data).result()  # it has its tail
+                appender.append(data).result()  # allocate the tail chunk before the timing starts
 
                 def append_all(_: int) -> None:
                     for _ in range(each):
@@ -79,13 +81,13 @@ class _Appends:
                 yield append_all
 
         def run(_: int) -> float:
-            return each * rate(run_crowd(clients, job, ONCE, where.namespace))
+            return each * rate(run_clients(clients, job, ONCE, endpoint.namespace))
 
-        return Measure(Key(workload, where.subject, clients), UNIT, run)
+        return Measure(Key(workload, endpoint.subject, clients), UNIT, run)
 
     def _local(self, workload: str, subject: str, copies: int, size: int, count: int, group: int) -> Measure:
         batches, data = max(1, count // group), os.urandom(size) * group
-        paths = [self._site.folder / f"records-{number}" for number in range(copies)]
+        paths = [self._site.directory / f"records-{number}" for number in range(copies)]
 
         @contextmanager
         def job(_: int) -> Iterator[Step]:
@@ -102,7 +104,7 @@ class _Appends:
             with ThreadPoolExecutor(copies) as threads:
                 yield append_all
 
-        return Measure(Key(workload, subject), UNIT, lambda _: batches * group * rate(run_crowd(1, job, ONCE)))
+        return Measure(Key(workload, subject), UNIT, lambda _: batches * group * rate(run_clients(1, job, ONCE)))
 
     def _peer(self, workload: str, root: Path, clients: int, size: int, count: int) -> Measure:
         each, data = max(1, count // clients), os.urandom(size)
@@ -118,11 +120,11 @@ class _Appends:
 
             yield append_all
 
-        return Measure(Key(workload, PEER, clients), UNIT, lambda _: each * rate(run_crowd(clients, job, ONCE)))
+        return Measure(Key(workload, PEER, clients), UNIT, lambda _: each * rate(run_clients(clients, job, ONCE)))
 
 
 def write_all(fd: int, data: bytes) -> None:
-    """Write all of it: a large write may be cut short."""
+    """Write all of `data`, continuing after short writes."""
     view = memoryview(data)
     while view:
         view = view[os.write(fd, view) :]

@@ -1,11 +1,11 @@
-"""One large file: put and get beside cp, a raw socket, and a peer.
+"""Put and get of one large file, compared with cp, a raw socket and a peer.
 
-`3x` makes three copies one after the other, as replication 3 stores three. `put, unsynced` runs on a cluster with
-`fsync = no`. All files come from the page cache. A peer's reads follow a request to drop what its mount has cached.
+`3x` baselines make three sequential copies, to match three replicas. `put, unsynced` runs on a cluster with
+`fsync = no`. All source files are in the page cache. A peer's file is evicted from its mount's cache before a read.
 
-The last copies are removed right before a measure, not after the one that made them: a virtual machine may give memory
-back to its host that was free for seconds, and whoever needs it first waits for it (up to 9 times the processor time of
-a copy). So all find memory that was freed a moment ago.
+A measurement's copies are deleted just before the next measurement. A virtual machine may return memory that has been
+free for seconds to its host, and faulting it back in costs up to 9 times the CPU time of a copy. Deleting late gives
+the next measurement recently freed memory. Each get runs twice for the same reason, and the second run is timed.
 """
 
 from __future__ import annotations
@@ -14,14 +14,16 @@ import itertools
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
 
 from bench.aims import PEER
-from bench.crowd import ONCE, Job, Step, rate, run_crowd
+from bench.clients import ONCE, Job, Step, rate, run_clients
 from bench.demo import write_random
 from bench.figures import Key
 from bench.raw_socket import serving
 from bench.rounds import Measure, Site
-from bench.targets import Target, Where, clients_of, copy, sync_file
+from bench.targets import Endpoint, Target, clients_of, copy, sync_file
 from dfs.config import MIB
 
 COPIES = 3
@@ -31,7 +33,7 @@ STORED = "/large.bin"
 
 @contextmanager
 def fsynced(site: Site) -> Iterator[list[Measure]]:
-    """Put durably, get into a file, read."""
+    """Measure a durable put, a get to a local file and a read into memory."""
     bulk = _Bulk(site)
     with serving(bulk.source, site.network) as sender:
         workload = "put, fsynced"
@@ -39,7 +41,7 @@ def fsynced(site: Site) -> Iterator[list[Measure]]:
             bulk.cp(workload, "cp + fsync", 1, synced=True),
             bulk.cp(workload, "3x cp + fsync", COPIES, synced=True),
             *bulk.puts(workload, synced=True),
-            bulk.cp("get to a file", "cp", 1, synced=False),
+            bulk.cp_get("get to a file"),
             *bulk.gets("get to a file"),
             bulk.raw_socket("read, verified", "raw socket", lambda: sender.receive(verified=False)),
             bulk.raw_socket("read, verified", "raw socket, verified", lambda: sender.receive(verified=True)),
@@ -49,7 +51,7 @@ def fsynced(site: Site) -> Iterator[list[Measure]]:
 
 @contextmanager
 def unsynced(site: Site) -> Iterator[list[Measure]]:
-    """Put into the page cache; the cluster has `fsync = no`."""
+    """Measure a put that only reaches the page cache. The cluster has `fsync = no`."""
     bulk = _Bulk(site)
     workload = "put, unsynced"
     yield [
@@ -60,34 +62,34 @@ def unsynced(site: Site) -> Iterator[list[Measure]]:
 
 
 class _Bulk:
-    """The large file and those who store it; each has it already, for the gets."""
+    """The large file and the targets. Each target stores the file up front, for the gets."""
 
     def __init__(self, site: Site) -> None:
-        self.source = site.folder / "large.bin"
+        self.source = site.directory / "large.bin"
         self._mebibytes = site.sizes.large / MIB
-        self._folder = site.folder
+        self._directory = site.directory
         self._numbers = itertools.count()
-        self._copies = site.folder / "none-yet"  # each measure gets a new one: see `bench.machine.spread`
+        self._copies = site.directory / "none-yet"  # replaced for each measurement; see `bench.machine.spread`
         self._network = site.network
         self._targets = clients_of(site.cluster.access, site.network)
-        keepers = self._targets[:1]  # of the large file: all clients of dfs read the same one
+        keepers = self._targets[:1]  # all dfs clients read the same stored file
         if site.peer is not None:
-            peer = Where(PEER, root=site.peer)
+            peer = Endpoint(PEER, root=site.peer)
             self._targets.append(peer)
             keepers.append(peer)
         write_random(self.source, site.sizes.large)
-        for where in keepers:
-            self._once(where, lambda target: target.put_file(self.source, STORED))
+        for endpoint in keepers:
+            self._once(endpoint, lambda target: target.put_file(self.source, STORED))
 
-    def _once(self, where: Where, work: Callable[[Target], object]) -> None:
-        """Do something in a process of its own: threads of a client must not be there when others fork."""
+    def _once(self, endpoint: Endpoint, work: Callable[[Target], object]) -> None:
+        """Run `work` in a child process, so that this process has no client threads when it forks."""
 
         @contextmanager
         def job(_: int) -> Iterator[Step]:
-            with where.opened() as target:
+            with endpoint.opened() as target:
                 yield lambda _: work(target)
 
-        run_crowd(1, job, ONCE, where.namespace)
+        run_clients(1, job, ONCE, endpoint.namespace)
 
     def cp(self, workload: str, subject: str, copies: int, *, synced: bool) -> Measure:
         def work(_: int) -> None:
@@ -100,48 +102,63 @@ class _Bulk:
         return self.measure(workload, subject, work)
 
     def puts(self, workload: str, *, synced: bool) -> Iterator[Measure]:
-        for where in self._targets:
+        for endpoint in self._targets:
 
             @contextmanager
-            def job(_: int, where: Where = where) -> Iterator[Step]:
+            def job(_: int, endpoint: Endpoint = endpoint) -> Iterator[Step]:
                 def put(_: int) -> None:
                     target.put_file(self.source, "/put")
                     if synced:
                         target.sync("/put")
 
-                with where.opened() as target:
+                with endpoint.opened() as target:
                     yield put
                     target.remove("/put")
                     target.drain()
 
-            yield self._by_process(workload, where, job)
+            yield self._by_process(workload, endpoint, job)
+
+    def cp_get(self, workload: str) -> Measure:
+        @contextmanager
+        def job(_: int) -> Iterator[Step]:
+            yield self._warmed_up(partial(copy, self.source))
+
+        return Measure(Key(workload, "cp"), UNIT, lambda _: self._run(job))
 
     def gets(self, workload: str) -> Iterator[Measure]:
-        for where in self._targets:
+        for endpoint in self._targets:
 
             @contextmanager
-            def job(_: int, where: Where = where) -> Iterator[Step]:
-                with where.opened() as target:
-                    target.forget(STORED)
-                    yield lambda _: target.get_file(STORED, self._copies / "got")
+            def job(_: int, endpoint: Endpoint = endpoint) -> Iterator[Step]:
+                with endpoint.opened() as target:
+                    step = self._warmed_up(partial(target.get_file, STORED))
+                    target.evict(STORED)
+                    yield step
 
-            yield self._by_process(workload, where, job)
+            yield self._by_process(workload, endpoint, job)
+
+    def _warmed_up(self, get: Callable[[Path], None]) -> Step:
+        """Run `get` once and delete its output, then return a step that repeats it."""
+        output = self._copies / "got"
+        get(output)
+        output.unlink()
+        return lambda _: get(output)
 
     def reads(self, workload: str) -> Iterator[Measure]:
-        for where in self._targets:
+        for endpoint in self._targets:
 
             @contextmanager
-            def job(_: int, where: Where = where) -> Iterator[Step]:
-                with where.opened() as target:
-                    if where.root is None:
-                        target.get(STORED)  # else the first look at memory of long ago is measured; see `raw_socket`
-                    target.forget(STORED)
+            def job(_: int, endpoint: Endpoint = endpoint) -> Iterator[Step]:
+                with endpoint.opened() as target:
+                    if endpoint.root is None:
+                        target.get(STORED)  # warm-up; see `raw_socket`
+                    target.evict(STORED)
                     yield lambda _: target.get(STORED)
 
-            yield self._by_process(workload, where, job)
+            yield self._by_process(workload, endpoint, job)
 
     def raw_socket(self, workload: str, subject: str, receive: Callable[[], object]) -> Measure:
-        """Measure the second of two readings, as with dfs: what was not touched for seconds comes half as fast."""
+        """Time the second of two reads, as for dfs: pages that were idle for seconds are read half as fast."""
 
         @contextmanager
         def job(_: int) -> Iterator[Step]:
@@ -151,7 +168,7 @@ class _Bulk:
         return Measure(Key(workload, subject), UNIT, lambda _: self._run(job, self._network.clients))
 
     def measure(self, workload: str, subject: str, work: Step) -> Measure:
-        """Measure something that needs no cluster, likewise in a process of its own."""
+        """Return a measurement that does not use the cluster. It also runs in a child process."""
 
         @contextmanager
         def job(_: int) -> Iterator[Step]:
@@ -159,11 +176,11 @@ class _Bulk:
 
         return Measure(Key(workload, subject), UNIT, lambda _: self._run(job))
 
-    def _by_process(self, workload: str, where: Where, job: Job) -> Measure:
-        return Measure(Key(workload, where.subject), UNIT, lambda _: self._run(job, where.namespace))
+    def _by_process(self, workload: str, endpoint: Endpoint, job: Job) -> Measure:
+        return Measure(Key(workload, endpoint.subject), UNIT, lambda _: self._run(job, endpoint.namespace))
 
     def _run(self, job: Job, namespace: str = "") -> float:
         shutil.rmtree(self._copies, ignore_errors=True)
-        self._copies = self._folder / f"copies-{next(self._numbers)}"
+        self._copies = self._directory / f"copies-{next(self._numbers)}"
         self._copies.mkdir()
-        return self._mebibytes * rate(run_crowd(1, job, ONCE, namespace))
+        return self._mebibytes * rate(run_clients(1, job, ONCE, namespace))

@@ -1,7 +1,7 @@
-"""Single calls by one client and by many: small files, names, random reads; on the cluster, the local disk and a peer.
+"""Single calls from one or many clients: small files, metadata operations and random reads.
 
-Each client has a directory of its own and works on what an earlier work of the same round has made there. The local
-disk gets a third of the time: it needs less of it.
+They run on the cluster, the local disk and a peer. Each client has its own directory and uses the entries that earlier
+workloads of the same round created there. The local disk is faster, so it runs for a third of the time.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.aims import PEER
-from bench.crowd import ONCE, Effort, Step, rate, run_crowd
+from bench.clients import ONCE, Limit, Step, rate, run_clients
 from bench.demo import write_random
 from bench.figures import Key
 from bench.rounds import Measure, Site
-from bench.targets import Target, Where, clients_of
+from bench.targets import Endpoint, Target, clients_of
 
 KIB = 1024
-LARGE_SHARE = 4  # random reads go to a file of a quarter of the large one
+LARGE_SHARE = 4  # the file for random reads is this many times smaller than the large file
 LOCAL_SHARE = 3
 LOCAL = "local"
 UNIT = "calls"
@@ -29,10 +29,10 @@ UNIT = "calls"
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """One thing to do again and again.
+    """An operation to repeat.
 
-    `ready(target, own directory, number of things to use)` returns the step. `makes` names the things of which the n-th
-    step makes the n-th; `uses` those that it needs; `takes`: each step uses one up.
+    `ready(target, client's directory, number of usable entries)` returns the step. `makes` is the name prefix of the
+    entries that it creates, one per step, and `uses` the prefix of those it needs. With `takes`, a step consumes one.
     """
 
     workload: str
@@ -43,7 +43,7 @@ class Work:
 
 
 def small_files() -> list[Work]:
-    """Create, read, and at the end remove."""
+    """Return workloads that create and read small files."""
     small, medium = os.urandom(4 * KIB), os.urandom(100 * KIB)
     return [
         Work("create 4 KiB", lambda target, own, _: lambda n: target.put(f"{own}/s{n}", small), makes="s"),
@@ -54,7 +54,7 @@ def small_files() -> list[Work]:
 
 
 def names(listed: int) -> list[Work]:
-    """The verbs that only the masters see."""
+    """Return the metadata operations, which involve only the masters."""
     return [
         Work("mkdir", lambda target, own, _: lambda n: target.mkdir(f"{own}/d{n}"), makes="d"),
         Work("touch", lambda target, own, _: lambda n: target.touch(f"{own}/t{n}"), makes="t"),
@@ -71,7 +71,7 @@ def names(listed: int) -> list[Work]:
 
 
 def random_reads(size: int) -> list[Work]:
-    """4 KiB at a time of one open file."""
+    """Return a workload of random 4 KiB reads from one open file."""
     blocks = size // (4 * KIB)
 
     def ready(target: Target, _: str, __: int) -> Step:
@@ -81,30 +81,30 @@ def random_reads(size: int) -> list[Work]:
     return [Work("4 KiB at random", ready)]
 
 
-class Crew:
-    """The targets, and how many things each client has made in this round."""
+class CallBenchmarks:
+    """Builds the measurements for a set of targets and tracks how many entries each client created in this round."""
 
-    def __init__(self, targets: Sequence[Where], site: Site) -> None:
+    def __init__(self, targets: Sequence[Endpoint], site: Site) -> None:
         self._targets = targets
         self._sizes = site.sizes
         self._made: dict[tuple[str, str, int], int] = {}
 
     def prepare(self, large: Path) -> None:
-        """Make the directories of all clients and rounds, the listed one, and the large file."""
-        file_systems = {where.root: where for where in self._targets}  # several clients share the cluster
-        for where in file_systems.values():
+        """Create the directories of all clients and rounds, the directory to list and the large file."""
+        file_systems = {endpoint.root: endpoint for endpoint in self._targets}  # several clients share the cluster
+        for endpoint in file_systems.values():
 
             @contextmanager
-            def job(_: int, where: Where = where) -> Iterator[Step]:
-                with where.opened() as target:
+            def job(_: int, endpoint: Endpoint = endpoint) -> Iterator[Step]:
+                with endpoint.opened() as target:
                     yield lambda _: self._prepare(target, large)
 
-            run_crowd(1, job, ONCE, where.namespace)
+            run_clients(1, job, ONCE, endpoint.namespace)
 
     def _prepare(self, target: Target, large: Path) -> None:
-        for subject in {where.subject for where in self._targets}:
+        for subject in {endpoint.subject for endpoint in self._targets}:
             for round_ in self._sizes.all_rounds:
-                for clients in (1, self._sizes.crowd):
+                for clients in (1, self._sizes.concurrency):
                     for number in range(clients):
                         target.mkdir(own_directory(subject, round_, clients, number))
         target.mkdir("/listed")
@@ -114,30 +114,30 @@ class Crew:
 
     def measures(self, works: Sequence[Work]) -> Iterator[Measure]:
         for work in works:
-            for clients in (1, self._sizes.crowd):
-                for where in self._targets:
-                    yield self._measure(work, where, clients)
+            for clients in (1, self._sizes.concurrency):
+                for endpoint in self._targets:
+                    yield self._measure(work, endpoint, clients)
 
-    def _measure(self, work: Work, where: Where, clients: int) -> Measure:
+    def _measure(self, work: Work, endpoint: Endpoint, clients: int) -> Measure:
         def run(round_: int) -> float:
-            count = self._made[where.subject, work.uses, clients] if work.uses else 0
+            count = self._made[endpoint.subject, work.uses, clients] if work.uses else 0
 
             @contextmanager
             def job(number: int) -> Iterator[Step]:
-                with where.opened() as target:
-                    yield work.ready(target, own_directory(where.subject, round_, clients, number), count)
+                with endpoint.opened() as target:
+                    yield work.ready(target, own_directory(endpoint.subject, round_, clients, number), count)
 
-            done = run_crowd(clients, job, self._effort(where, work, count), where.namespace)
+            done = run_clients(clients, job, self._limit(endpoint, work, count), endpoint.namespace)
             if work.makes:
-                self._made[where.subject, work.makes, clients] = min(each.count for each in done)
+                self._made[endpoint.subject, work.makes, clients] = min(each.count for each in done)
             return rate(done)
 
-        return Measure(Key(work.workload, where.subject, clients), UNIT, run)
+        return Measure(Key(work.workload, endpoint.subject, clients), UNIT, run)
 
-    def _effort(self, where: Where, work: Work, count: int) -> Effort:
-        seconds = self._sizes.seconds / (LOCAL_SHARE if where.subject == LOCAL else 1)
-        effort = Effort(seconds)
-        return replace(effort, count=count) if work.takes else effort
+    def _limit(self, endpoint: Endpoint, work: Work, count: int) -> Limit:
+        seconds = self._sizes.seconds / (LOCAL_SHARE if endpoint.subject == LOCAL else 1)
+        limit = Limit(seconds)
+        return replace(limit, count=count) if work.takes else limit
 
 
 def own_directory(subject: str, round_: int, clients: int, number: int) -> str:
@@ -146,13 +146,13 @@ def own_directory(subject: str, round_: int, clients: int, number: int) -> str:
 
 @contextmanager
 def calls(site: Site) -> Iterator[list[Measure]]:
-    local, large = site.folder / "local", site.folder / "random.bin"
+    local, large = site.directory / "local", site.directory / "random.bin"
     local.mkdir()
     size = site.sizes.large // LARGE_SHARE
     write_random(large, size)
-    targets = [*clients_of(site.cluster.access, site.network), Where(LOCAL, root=local)]
+    targets = [*clients_of(site.cluster.access, site.network), Endpoint(LOCAL, root=local)]
     if site.peer is not None:
-        targets.append(Where(PEER, root=site.peer))
-    crew = Crew(targets, site)
-    crew.prepare(large)
-    yield list(crew.measures([*small_files(), *names(site.sizes.listed), *random_reads(size)]))
+        targets.append(Endpoint(PEER, root=site.peer))
+    benchmarks = CallBenchmarks(targets, site)
+    benchmarks.prepare(large)
+    yield list(benchmarks.measures([*small_files(), *names(site.sizes.listed), *random_reads(size)]))

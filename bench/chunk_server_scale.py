@@ -1,8 +1,8 @@
-"""Measure chunk servers that hold many replicas: their start, their memory, their full reports, their idle load.
+"""Measure chunk servers with many replicas: start-up time, memory, full chunk reports and idle CPU use.
 
-The chunks are written straight into the disks of four servers, and made known by real commits.
-Usage: python -m bench.chunk_server_scale [replicas of each server] [bytes of each] [volumes | files]
-Replicas lie in volumes, as small ones do, or in a file each, as large ones do.
+The replicas are written directly to the disks of four servers and then committed to the masters.
+Usage: python -m bench.chunk_server_scale [replicas per server] [bytes per replica] [volumes | files]
+`volumes` packs the replicas like small chunks; `files` stores one file per replica, like large chunks.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from dfs.testing.replicas import put
 NAMES = ("c1", "c2", "c3", "c4")
 CHUNKS_PER_FILE = 1000
 SETTINGS = {"heartbeat_interval": "1 s", "dead_after": "10 s", "repair_after": "1 h", "scrub_period": "0 s"}
-IDLE_S = 20.0  # of the measurement of the idle load
+IDLE_S = 20.0  # duration of the idle measurement
 WAIT_S = 120.0
 TICKS = os.sysconf("SC_CLK_TCK")
 PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 def fill_volumes(disk: Path, count: int, data: bytes) -> list[ChunkHandle]:
-    """Store replicas as a chunk server does, but for the syncs; return their handles."""
+    """Store replicas as a chunk server does, but without fsync. Return their handles."""
     store = FileStore([disk], "test", disk_reserve=0, fsync=False, volume_chunk_max=len(data))
     handles = [put(store, data, new_chunk_handle(now_ms())).handle for _ in range(count)]
     store.close()
@@ -70,13 +70,13 @@ def resident(pid: int) -> int:
 
 
 def cpu_s(pid: int) -> float:
-    """Return the processor seconds that a process has used."""
+    """Return the CPU time of a process in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS
 
 
 def commit(client: DfsClient, server: ServerId, name: str, handles: list[ChunkHandle], data: bytes) -> None:
-    """Make the chunks of one server known, as files of many chunks with one replica."""
+    """Commit one server's chunks as multi-chunk files with one replica."""
     crc = crc32c(data)
     for start in range(0, len(handles), CHUNKS_PER_FILE):
         chunks = tuple(
@@ -84,7 +84,7 @@ def commit(client: DfsClient, server: ServerId, name: str, handles: list[ChunkHa
         )
         extents = tuple(NewExtent(number, 0, len(data)) for number in range(len(chunks)))
         path = f"/{name}-{start}"
-        client._calls.call(  # no client commits chunks that it has not written
+        client._calls.call(  # the public API cannot commit chunks that the client did not write
             lambda call, path=path, chunks=chunks, extents=extents: CommitFile(call, path, chunks, extents, 1),  # type: ignore[misc]
             StatReply,
             Deadline.after(WAIT_S),
@@ -92,7 +92,7 @@ def commit(client: DfsClient, server: ServerId, name: str, handles: list[ChunkHa
 
 
 def wait_for(cluster: ClusterUnderTest, words: str) -> None:
-    """Wait until the present life of every chunk server has logged this."""
+    """Wait until every chunk server has logged the pattern `words` since its last restart."""
     for name in NAMES:
         wait_until(
             lambda name=name: re.search(words, cluster.log_of(name).rpartition("stopped")[2]) is not None,  # type: ignore[misc]
@@ -116,27 +116,27 @@ def measure(cluster: ClusterUnderTest, count: int, size: int, kind: str) -> None
         for name in NAMES:
             cluster.start(name)
         wait_for(cluster, "store_opened")
-        print(f"all started at once; open after {time.perf_counter() - began_s:.2f} s")
+        print(f"started concurrently; stores open after {time.perf_counter() - began_s:.2f} s")
         wait_for(cluster, rf"reported .*replicas={count}\b")
         pages, used_s = len(NAMES) * -(-count // REPORT_PAGE_MAX), cpu_s(master) - began_cpu_s
         print(f"all full reports acknowledged after {time.perf_counter() - began_s:.2f} s")
-        print(f"leader: {1000 * used_s / pages:.1f} ms of processor for a page, with all it did meanwhile")
+        print(f"leader: {1000 * used_s / pages:.1f} ms of CPU time per report page, including its other work")
         pids = cluster.local.pids()
-        print(f"{NAMES[0]}: {(resident(pids[NAMES[0]]) - empty_size) / count:.0f} resident bytes for a replica")
+        print(f"{NAMES[0]}: {(resident(pids[NAMES[0]]) - empty_size) / count:.0f} resident bytes per replica")
         began_s, begun = time.perf_counter(), {name: cpu_s(pids[name]) for name in (leader, *NAMES)}
         time.sleep(IDLE_S)
         lasted_s = time.perf_counter() - began_s
         shares = (f"{name} {(cpu_s(pids[name]) - used_s) / lasted_s:.2%}" for name, used_s in begun.items())
-        print("idle, of a core: " + "  ".join(shares))
+        print("idle CPU use: " + "  ".join(shares))
 
 
 def main() -> None:
     count, size = (int(word) for word in (*sys.argv[1:3], *("50000", "4096")[len(sys.argv[1:3]) :]))
     kind = sys.argv[3] if len(sys.argv) > 3 else "volumes"
     if kind not in FILLS:
-        raise SystemExit(f"{kind}: replicas lie in {' or in '.join(FILLS)}")
-    with tempfile.TemporaryDirectory(prefix="dfs-bench-") as folder:
-        measure(ClusterUnderTest(Path(folder), settings=SETTINGS), count, size, kind)
+        raise SystemExit(f"unknown layout {kind}: choose {' or '.join(FILLS)}")
+    with tempfile.TemporaryDirectory(prefix="dfs-bench-") as directory:
+        measure(ClusterUnderTest(Path(directory), settings=SETTINGS), count, size, kind)
 
 
 if __name__ == "__main__":

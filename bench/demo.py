@@ -1,4 +1,4 @@
-"""Show the main job for real: store files in a fresh cluster, kill the leader meanwhile, read all back, compare."""
+"""Demo: store files in a new cluster, kill the leader during an upload, then read everything back and verify it."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 TREE_FILES_MIN = 2000
 COPIES = 3
-SPACE_FACTOR = 5.5  # the big file once as source, three times as replicas, once read back, and the tree
+SPACE_FACTOR = 5.5  # the large file's source, three replicas and downloaded copy, plus the tree
 BLOCK = 4 * MIB
 COMMAND_TIMEOUT_S = 170.0
-PRODUCTION = {  # the values of the default cluster.ini, not the hasty ones of tests
+PRODUCTION = {  # the defaults of cluster.ini instead of the short test timeouts
     "heartbeat_interval": "1 s",
     "dead_after": "10 s",
     "repair_after": "60 s",
@@ -38,35 +38,35 @@ PRODUCTION = {  # the values of the default cluster.ini, not the hasty ones of t
 
 
 class Failure(Exception):
-    """The demo did not show what it should."""
+    """The demo or a benchmark failed."""
 
 
 class Terminated(BaseException):
-    """Somebody asked the demo to end; like KeyboardInterrupt, it unwinds everything."""
+    """Raised by a termination signal. Like KeyboardInterrupt, it is not caught by `except Exception`."""
 
 
 class Demo:
-    """One run in one temporary folder."""
+    """One run of the demo in a temporary directory."""
 
-    def __init__(self, folder: Path, size: int) -> None:
+    def __init__(self, directory: Path, size: int) -> None:
         self._size = size
-        self._folder = folder
-        self._tree = folder / "tree"
-        self._big = folder / "big.bin"
-        self._back = folder / "back"
+        self._directory = directory
+        self._tree = directory / "tree"
+        self._big = directory / "big.bin"
+        self._back = directory / "back"
         self._commands: list[subprocess.Popen[bytes]] = []
         self._started = time.monotonic()
-        self._cluster = ClusterUnderTest(folder, chunk_size=64 * MIB, settings=PRODUCTION)
+        self._cluster = ClusterUnderTest(directory, chunk_size=64 * MIB, settings=PRODUCTION)
 
     def run(self) -> None:
         cluster = self._cluster
-        with step("starting 3 masters and 4 chunk servers on free ports, with a secret of their own"):
+        with step("starting 3 masters and 4 chunk servers on free ports"):
             cluster.up()
         self._show("status")
-        with step("collecting the Python standard library and 1 random file") as note:
+        with step("preparing the Python standard library and one large random file") as note:
             count, tree_size = collect_standard_library(self._tree)
             digest = write_random(self._big, self._size)
-            note(f"{count} files of {tree_size / MIB:.0f} MiB, and {self._size / GIB:.2f} GiB")
+            note(f"{count} files, {tree_size / MIB:.0f} MiB in total; large file {self._size / GIB:.2f} GiB")
         with step(f"dfs put -r tree /python   ({COPIES} replicas)") as note:
             seconds = self._dfs("put", "-r", str(self._tree), "/python")
             note(f"{count / seconds:.0f} files/s")
@@ -80,25 +80,25 @@ class Demo:
             seconds = self._dfs("get", "/big.bin", str(self._back / "big.bin"))
             note(f"{self._size / MIB / seconds:.0f} MiB/s")
             if sha256_of(self._back / "big.bin") != digest:
-                raise Failure("/big.bin came back changed")
+                raise Failure("/big.bin differs from the original")
         self._show("status")
         seconds = time.monotonic() - self._started
         print(
-            f"\nSUCCESS: {count} files and {self._size / GIB:.2f} GiB stored {COPIES} times, the leader killed with -9"
+            f"\nSUCCESS: stored {count} files and {self._size / GIB:.2f} GiB with {COPIES} replicas, killed the leader"
         )
-        print(f"in the middle, every byte read back and compared by SHA-256, in {seconds:.0f} s")
+        print(f"during the upload, and verified every file by SHA-256, in {seconds:.0f} s")
 
     def _put_while_the_leader_dies(self) -> None:
         cluster = self._cluster
         leader = cluster.leader()
         before = stored_size(cluster)
-        with step(f"dfs put big.bin /big.bin, and kill -9 of the leader ({leader}) in the middle") as note:
+        with step(f"dfs put big.bin /big.bin, with kill -9 of the leader ({leader}) during the upload") as note:
             start = time.monotonic()
             put = self._begin("put", str(self._big), "/big.bin")
             wait_until(
                 lambda: stored_size(cluster) - before > self._size or put.poll() is not None,
                 COMMAND_TIMEOUT_S,
-                "it is under way",
+                "the upload is in progress",
             )
             if put.poll() is not None:
                 raise Failure("the put ended before the leader could be killed: make the file larger with --size")
@@ -108,10 +108,9 @@ class Demo:
                 client.stat("/")
             pause = time.monotonic() - killed
             self._end(put)
-            note(
-                f"{self._size / MIB / (time.monotonic() - start):.0f} MiB/s; {cluster.leader()} led after {pause:.2f} s"
-            )
-        with step(f"starting {leader} again"):
+            rate = self._size / MIB / (time.monotonic() - start)
+            note(f"{rate:.0f} MiB/s; failover to {cluster.leader()} took {pause:.2f} s")
+        with step(f"restarting {leader}"):
             cluster.local.start(leader)
             cluster.local.wait_healthy(Deadline.after(60))
 
@@ -131,7 +130,7 @@ class Demo:
         environ = {
             **os.environ,
             "DFS_CONFIG": str(self._cluster.config_path),
-            "DFS_SETTINGS": str(self._folder / "metadata.json"),
+            "DFS_SETTINGS": str(self._directory / "metadata.json"),
         }
         command = subprocess.Popen(
             [sys.executable, "-P", "-m", "dfs", *arguments], stdin=subprocess.DEVNULL, env=environ
@@ -141,10 +140,10 @@ class Demo:
 
     def _end(self, command: subprocess.Popen[bytes]) -> None:
         if command.wait(COMMAND_TIMEOUT_S) != 0:
-            raise Failure(f"{command.args!r} ended with exit code {command.returncode}")
+            raise Failure(f"{command.args!r} exited with status {command.returncode}")
 
     def _dfs(self, *arguments: str) -> float:
-        """Run one command to its end; return the seconds it took."""
+        """Run a `dfs` command and return its duration in seconds."""
         start = time.monotonic()
         self._end(self._begin(*arguments))
         return time.monotonic() - start
@@ -156,7 +155,7 @@ class Demo:
 
 
 class Note:
-    """What a step says about itself when it is done."""
+    """Extra text for the "done" line of a step."""
 
     def __init__(self) -> None:
         self.text = ""
@@ -175,13 +174,12 @@ def step(what: str) -> Iterator[Note]:
 
 
 def collect_standard_library(target: Path) -> tuple[int, int]:
-    """Copy the standard library to `target`; return the number of files and their bytes.
+    """Copy the standard library to `target`. Return the number of files and their total size.
 
-    Compiled files, and then the installed packages, are taken along only where a distribution ships so few sources
-    that they are needed.
+    If a distribution ships too few source files, add the compiled files and then the installed packages.
     """
-    folders = sysconfig.get_paths()
-    library, packages = Path(folders["stdlib"]), Path(folders["purelib"])
+    directories = sysconfig.get_paths()
+    library, packages = Path(directories["stdlib"]), Path(directories["purelib"])
     for source, ignored in (
         (library, ("site-packages", "dist-packages", "__pycache__")),
         (library, ("site-packages", "dist-packages")),
@@ -197,7 +195,7 @@ def collect_standard_library(target: Path) -> tuple[int, int]:
 
 
 def write_random(path: Path, size: int) -> str:
-    """Write `size` bytes that do not compress and are never the same again; return their SHA-256."""
+    """Write `size` random bytes and return their SHA-256."""
     digest = hashlib.sha256()
     stream = random.Random(os.urandom(16))  # faster than os.urandom
     with path.open("wb") as file:
@@ -218,33 +216,33 @@ def compare_trees(expected: Path, actual: Path, count: int) -> None:
     names = sorted(path.relative_to(expected) for path in expected.rglob("*") if path.is_file())
     found = sorted(path.relative_to(actual) for path in actual.rglob("*") if path.is_file())
     if names != found or len(names) != count:
-        raise Failure(f"{len(names)} files were stored and {len(found)} came back: {set(names) ^ set(found)}")
+        raise Failure(f"stored {len(names)} files but read back {len(found)}: {set(names) ^ set(found)}")
     for name in names:
         if sha256_of(expected / name) != sha256_of(actual / name):
-            raise Failure(f"{name} came back changed")
+            raise Failure(f"{name} differs from the original")
 
 
 def stored_size(cluster: ClusterUnderTest) -> int:
-    """Return the bytes of all files in the data directories of the chunk servers, unfinished ones as well."""
+    """Return the total size of the files in the chunk servers' data directories, including incomplete ones."""
     total = 0
     for server in cluster.config.chunk_servers:
-        for folder in server.data_dirs:
-            for path in folder.rglob("*"):
+        for directory in server.data_dirs:
+            for path in directory.rglob("*"):
                 try:
                     total += path.stat().st_size if path.is_file() else 0
-                except FileNotFoundError:  # renamed meanwhile
+                except FileNotFoundError:  # renamed concurrently
                     continue
     return total
 
 
-def roomy_folder(needed: int) -> Path:
-    """Return a folder with enough free space: the system's temporary one, /var/tmp, or the current one."""
+def directory_with_space(needed: int) -> Path:
+    """Return the first of the temporary directory, /var/tmp and the current directory that has enough free space."""
     candidates = [Path(tempfile.gettempdir()), Path("/var/tmp"), Path.cwd()]  # noqa: S108 - mkdtemp comes next
-    for folder in candidates:
-        if folder.is_dir() and os.access(folder, os.W_OK) and shutil.disk_usage(folder).free >= needed:
-            return folder
-    listed = ", ".join(str(folder) for folder in candidates)
-    raise Failure(f"{needed / GIB:.1f} GiB of free space are needed in one of {listed}; name another one with TMPDIR")
+    for directory in candidates:
+        if directory.is_dir() and os.access(directory, os.W_OK) and shutil.disk_usage(directory).free >= needed:
+            return directory
+    listed = ", ".join(str(directory) for directory in candidates)
+    raise Failure(f"none of {listed} has {needed / GIB:.1f} GiB free; set TMPDIR to another directory")
 
 
 def _terminate(number: int, _: FrameType | None) -> None:
@@ -252,15 +250,15 @@ def _terminate(number: int, _: FrameType | None) -> None:
 
 
 def run(size: int) -> int:
-    """Run the demo; return the exit code. Whatever happens, processes and files are gone afterwards."""
+    """Run the demo and return the exit code. Always stop its processes and remove its files."""
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(number, _terminate)
-    folder: Path | None = None
+    directory: Path | None = None
     demo: Demo | None = None
     try:
-        room = roomy_folder(int(size * SPACE_FACTOR) + GIB)
-        folder = Path(tempfile.mkdtemp(prefix="dfs-demo-", dir=room))
-        demo = Demo(folder, size)
+        parent = directory_with_space(int(size * SPACE_FACTOR) + GIB)
+        directory = Path(tempfile.mkdtemp(prefix="dfs-demo-", dir=parent))
+        demo = Demo(directory, size)
         demo.run()
         code = 0
     except (Failure, DfsError, OSError, subprocess.TimeoutExpired) as error:
@@ -269,20 +267,20 @@ def run(size: int) -> int:
             demo.show_logs()
         code = 1
     except Terminated as error:
-        print(f"\nended by {error}; cleaning up", file=sys.stderr)
+        print(f"\ninterrupted by {error}; cleaning up", file=sys.stderr)
         code = 130
     finally:
         for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
             signal.signal(number, signal.SIG_IGN)
         if demo is not None:
             demo.close()
-        if folder is not None:
-            shutil.rmtree(folder, ignore_errors=True)
+        if directory is not None:
+            shutil.rmtree(directory, ignore_errors=True)
     return code
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Store real files, kill the leader meanwhile, read all back.")
+    parser = argparse.ArgumentParser(description="Store files, kill the leader during an upload and verify the data.")
     parser.add_argument("--size", type=int, default=1024, metavar="MIB", help="size of the large file (default 1024)")
     sys.exit(run(parser.parse_args().size * MIB))
 

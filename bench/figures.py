@@ -1,4 +1,4 @@
-"""What a run of the benchmarks found: samples, their statistics, and the JSON that is written of them.
+"""Benchmark results: samples, their statistics and the JSON format.
 
 Quartiles are linear interpolations between the order statistics (type 7 of Hyndman and Fan, 1996).
 """
@@ -10,22 +10,22 @@ from pathlib import Path
 
 import msgspec
 
-SCHEMA = 1  # raised when a reader of older files would be misled
-SPREAD_MAX = 0.35  # quartile distance over median: above it a median says little
+SCHEMA = 1  # increment on an incompatible change
+SPREAD_MAX = 0.35  # interquartile range / median above which a result is marked as unreliable
 
 Option = str | int | float | bool | None
 
 
 class Key(msgspec.Struct, frozen=True, order=True):
-    """What was measured on whom. `clients` are processes that work at the same time."""
+    """Identifies a measurement. `clients` is the number of concurrent client processes."""
 
     workload: str
-    subject: str  # "dfs", or what it is compared with
+    subject: str  # "dfs", or the name of a baseline
     clients: int = 1
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """The rates of all rounds, in `unit` per second. `noisy` says why nothing should be concluded, or nothing."""
+    """The rate of each round, in `unit` per second. `noisy` is the reason why the result is unreliable, or empty."""
 
     group: str
     key: Key
@@ -43,7 +43,7 @@ class Figure(msgspec.Struct, frozen=True):
 
     @property
     def spread(self) -> float:
-        """The distance of the quartiles over the median: 0 when all rounds agree."""
+        """The interquartile range divided by the median."""
         low, high = self.quartiles
         return (high - low) / self.median if self.median else 0.0
 
@@ -53,18 +53,18 @@ class Figure(msgspec.Struct, frozen=True):
 
 
 class Calibration(msgspec.Struct, frozen=True):
-    """What the machine could do at a moment when the benchmark itself did nothing."""
+    """A probe of the machine's speed, taken while the benchmark was idle."""
 
     group: str
-    arithmetic_s: float  # a fixed piece of work for one processor
-    fsync_s: float  # 4 KiB written and fdatasynced, the median of some
-    others: float  # processors that somebody else used meanwhile: 0.5 is half of one
-    stolen: float  # share of the time that the hypervisor gave to others since the last look, 0 to 1
-    load: float  # of the last minute; the benchmark itself adds to it
+    arithmetic_s: float  # duration of a fixed single-threaded computation
+    fsync_s: float  # median duration of a 4 KiB write and fdatasync
+    others: float  # CPUs used by other processes during the probe
+    stolen: float  # CPU steal time since the previous probe, as a fraction
+    load: float  # one-minute load average, including the benchmark
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """Where it ran."""
+    """The hardware and software of the benchmark host."""
 
     cpus: int
     cpu: str
@@ -74,17 +74,8 @@ class Machine(msgspec.Struct, frozen=True):
     python: str
 
 
-class Curve(msgspec.Struct, frozen=True):
-    """One line of a plot: cost over something that grows."""
-
-    plot: str  # "size", "count", "entries" or "clients"
-    line: str
-    x: tuple[int, ...]
-    y: tuple[float, ...]
-
-
 class Report(msgspec.Struct, frozen=True):
-    """One run: everything that the tables and plots are made of."""
+    """The results of one run. Tables and the performance page are rendered from this alone."""
 
     when: str  # ISO 8601, UTC
     commit: str
@@ -92,14 +83,13 @@ class Report(msgspec.Struct, frozen=True):
     options: dict[str, Option]
     figures: tuple[Figure, ...]
     calibrations: tuple[Calibration, ...]
-    curves: tuple[Curve, ...] = ()
+    peer: str = ""  # name of the file system given with --against
+    peer_note: str = ""  # its configuration
+    memory_per_file: float = 0.0  # resident bytes of a master; 0 if not measured
     schema: int = SCHEMA
 
     def figure(self, key: Key) -> Figure | None:
         return next((figure for figure in self.figures if figure.key == key), None)
-
-    def curves_of(self, plot: str) -> list[Curve]:
-        return [curve for curve in self.curves if curve.plot == plot]
 
     def save(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -107,18 +97,18 @@ class Report(msgspec.Struct, frozen=True):
 
     @classmethod
     def load(cls, path: Path) -> Report:
-        """Return a saved report. Raises `ValueError` when it is not one, or of another schema."""
+        """Load a saved report. Raise `ValueError` if the file is invalid or has another schema."""
         try:
             report = msgspec.json.decode(path.read_bytes(), type=cls)
         except msgspec.DecodeError as error:
-            raise ValueError(f"{path} is not a report of the benchmarks: {error}") from None
+            raise ValueError(f"{path} is not a benchmark report: {error}") from None
         if report.schema != SCHEMA:
             raise ValueError(f"{path} has schema {report.schema}; this program reads {SCHEMA}")
         return report
 
 
 def quartiles(samples: tuple[float, ...]) -> tuple[float, float]:
-    """Return the lower and the upper quartile; of one sample, twice itself."""
+    """Return the lower and upper quartiles. For a single sample, both equal that sample."""
     if not samples:
         raise ValueError("quartiles of no samples")
     if len(samples) == 1:

@@ -1,4 +1,4 @@
-"""All groups of measures, run one after the other, each in empty folders and on a cluster where the servers are."""
+"""The benchmark groups, and running them on a temporary cluster."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ import msgspec
 from bench.append import appends
 from bench.bulk import fsynced, unsynced
 from bench.calls import calls
-from bench.demo import roomy_folder
-from bench.figures import Calibration, Figure, Option, Report
+from bench.demo import directory_with_space
+from bench.everyday import everyday
+from bench.figures import Calibration, Figure, Key, Option, Report
 from bench.machine import commit, describe, spread
 from bench.mount import mounted
 from bench.network import Network
 from bench.programs import programs
-from bench.rounds import PATIENT, Group, Site, Sizes, run_group
-from bench.signals import undisturbed
+from bench.rounds import SETTINGS, Group, Site, Sizes, run_group
+from bench.signals import signals_blocked
 from bench.trees import trees
 from dfs.config import GIB, MIB
 from dfs.testing.cluster import ClusterUnderTest
@@ -36,58 +37,60 @@ GROUPS: Final[dict[str, Group]] = {
     "append": appends,
     "programs": programs,
     "mount": mounted,
+    "everyday": everyday,
 }
-UNSYNCED: Final = frozenset({"put"})  # groups whose cluster does not sync; all others share one that does
+UNSYNCED: Final = frozenset({"put"})  # groups that run with `fsync = no`; the others share one default cluster
 MASTERS, CHUNK_SERVERS = 3, 4
-SPACE_FACTOR = 12  # large files at once: the source, three replicas of two, three copies, and what waits for deletion
+SPACE_FACTOR = 12  # peak disk use in large files: the source, 2 x 3 replicas, 3 local copies and uncollected garbage
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """What a run does, and where."""
+    """The parameters of a run."""
 
     preset: str
     sizes: Sizes
     groups: tuple[str, ...]
     network: Network
-    against: str = ""  # a peer's mount
+    against: str = ""  # mount point of the peer
+    keys: frozenset[Key] | None = None  # the measurements to run; None means all
 
     def options(self) -> dict[str, Option]:
-        """Return what stands beside the figures."""
-        clients = "on another machine" if self.network.clients else "on the servers' machine"
+        """Return the parameters that are saved with the results."""
+        clients = "remote" if self.network.clients else "on the servers' host"
         sizes: dict[str, Option] = msgspec.to_builtins(self.sizes)
         return {"clients": clients, "preset": self.preset, "against": self.against or None, **sizes}
 
 
 def measure(plan: Plan, take_turn: Callable[[], None] | None = None) -> Report:
-    """Run the groups of a plan; `take_turn` is called before each measure."""
+    """Run the groups of a plan. `take_turn` is called before each measurement."""
     figures: list[Figure] = []
     calibrations: list[Calibration] = []
-    room = roomy_folder(GIB + SPACE_FACTOR * plan.sizes.large)
+    parent = directory_with_space(GIB + SPACE_FACTOR * plan.sizes.large)
     for is_unsynced, names in groupby(plan.groups, UNSYNCED.__contains__):
-        with cluster_in(room, plan.network, fsync="no" if is_unsynced else "yes") as cluster:
+        with cluster_in(parent, plan.network, fsync="no" if is_unsynced else "yes") as cluster:
             for group in names:
                 with _site(plan, cluster, cluster.folder.parent / group, take_turn) as site:
-                    found, looked = run_group(group, GROUPS[group], site)
+                    found, probes = run_group(group, GROUPS[group], site, plan.keys)
                 figures += found
-                calibrations += looked
+                calibrations += probes
     when = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
-    return Report(when, commit(), describe(room), plan.options(), tuple(figures), tuple(calibrations))
+    return Report(when, commit(), describe(parent), plan.options(), tuple(figures), tuple(calibrations))
 
 
 @contextmanager
-def cluster_in(room: Path, network: Network, **settings: str) -> Iterator[ClusterUnderTest]:
-    """Run a cluster with the settings of production where the servers are, in a new folder of `room`.
+def cluster_in(parent: Path, network: Network, **settings: str) -> Iterator[ClusterUnderTest]:
+    """Run a cluster with production settings in a new directory under `parent`, in the servers' network namespace.
 
-    Its logs are shown when something failed, not when somebody ended the run.
+    The cluster's logs are printed after a failure, but not after an interrupt.
     """
     names = [f"m{number + 1}" for number in range(MASTERS)] + [f"c{number + 1}" for number in range(CHUNK_SERVERS)]
-    folder = Path(tempfile.mkdtemp(prefix="dfs-bench-", dir=room))
+    directory = Path(tempfile.mkdtemp(prefix="dfs-bench-", dir=parent))
     cluster = ClusterUnderTest(
-        folder,
+        directory,
         masters=MASTERS,
         chunk_servers=CHUNK_SERVERS,
         chunk_size=64 * MIB,
-        settings={**PATIENT, **settings},
+        settings={**SETTINGS, **settings},
         hosts=dict.fromkeys(names, network.address),
         launchers=dict.fromkeys(names, network.launcher()) if network.servers else None,
     )
@@ -98,21 +101,23 @@ def cluster_in(room: Path, network: Network, **settings: str) -> Iterator[Cluste
         cluster.show_logs()
         raise
     finally:
-        with undisturbed():
+        with signals_blocked():
             cluster.close()
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 @contextmanager
-def _site(plan: Plan, cluster: ClusterUnderTest, folder: Path, take_turn: Callable[[], None] | None) -> Iterator[Site]:
-    """Make the folders of a group, and leave neither its own nor the peer's behind."""
-    folder.mkdir()
+def _site(
+    plan: Plan, cluster: ClusterUnderTest, directory: Path, take_turn: Callable[[], None] | None
+) -> Iterator[Site]:
+    """Create a group's working directories, locally and on the peer, and remove them on exit."""
+    directory.mkdir()
     peer = Path(tempfile.mkdtemp(prefix="dfs-bench-", dir=plan.against)) if plan.against else None
-    made = [path for path in (folder, peer) if path is not None]
+    made = [path for path in (directory, peer) if path is not None]
     try:
         for path in made:
             spread(path)
-        yield Site(cluster, folder, peer, plan.sizes, plan.network, take_turn)
+        yield Site(cluster, directory, peer, plan.sizes, plan.network, take_turn)
     finally:
         for path in made:
             shutil.rmtree(path, ignore_errors=True)

@@ -1,10 +1,10 @@
-"""Does cost grow with the number of files, or faster? The same work at 10,000 and at 1,000,000 files, per item.
+"""Check that the master's cost per item is independent of the number of files, at 10,000 and 1,000,000 files.
 
-Run `python -m bench.linear [FILES ...]`; the aim is a ratio of at most 2.
+Run `python -m bench.linear [FILES ...]`. The target is a ratio of at most 2.
 
-A real master service works in this process over a log in memory; each file is a chunk of its own, on 3 of 12 servers.
-Costs are processor time of the whole process, the pretended servers of the repair included. `put -r`: 10,000 files
-more, packed, a thousand by one call. `repair`: one server is lost; until every chunk has its goal again.
+A real master service runs in this process on an in-memory log. Each file has one chunk, on 3 of 12 fake chunk servers.
+Costs are CPU time of the whole process, including the fake servers. `put -r` adds 10,000 packed files, 1,000 per call.
+`repair` runs from the loss of one server until every chunk is fully replicated again.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ PER_DIRECTORY = 1_000
 PUT_FILES = 10_000
 SIZE, CRC = 4096, 7
 RATIO_MAX = 2.0
-ROUNDS_MAX = 5_000  # turns of a repair: it does not come to an end
+ROUNDS_MAX = 5_000  # repair passes before the benchmark fails
 
 
 @dataclass
 class Filled:
-    """One master with files, and servers that hold them. A directory `/flat` has as many entries as there are files."""
+    """A populated master and its chunk servers. The directory `/flat` has one entry for each file under `/deep`."""
 
     trio: MasterTrio
     servers: list[PretendServer]
@@ -82,7 +82,7 @@ class Filled:
         return NewChunk(handle, length, CRC, tuple(server.server_id for server in chosen))
 
     def add(self, count: int) -> None:
-        """Apply the commands that make the files, as they come out of the log."""
+        """Create the files by applying commands directly to the state."""
         state, now_ms = self.trio.leader.state, self.trio.clock.wall_ms()
         must(state.apply(now_ms, MakeDirectory(self.trio.call(), "/flat")))
         for number in range(count):
@@ -98,10 +98,10 @@ class Filled:
 
 def must(reply: object) -> None:
     if isinstance(reply, ErrorReply):
-        raise SystemExit(f"the state cannot be filled: {reply.text}")
+        raise SystemExit(f"cannot populate the state: {reply.text}")
 
 
-# --- the works: each does its part and returns how many items that were -----------------------------------
+# --- workloads: each returns the number of items that it processed ----------------------------------------
 
 
 async def list_flat(filled: Filled) -> int:
@@ -125,7 +125,7 @@ async def list_deep(filled: Filled) -> int:
 
 
 async def locate(filled: Filled) -> int:
-    """Tell where everything is, as for `get -r`."""
+    """Locate all files, as `get -r` does."""
     found, after = 0, ""
     while True:
         reply = await filled.trio.expect(LocateManyReply, LocateMany("/deep", after, LOCATE_FILES_MAX))
@@ -136,7 +136,7 @@ async def locate(filled: Filled) -> int:
 
 
 async def put(filled: Filled) -> int:
-    """Store files by the thousand, as `put -r` does, on top of what is there."""
+    """Commit additional files in batches of 1,000, as `put -r` does."""
     for start in range(0, PUT_FILES, PACKED_FILES_MAX):
         chunk = filled.chunk(PACKED_FILES_MAX * SIZE)
         files = tuple(
@@ -150,22 +150,22 @@ async def put(filled: Filled) -> int:
 
 
 async def repair(filled: Filled) -> int:
-    """Lose a server, and copy until every chunk has its goal again."""
+    """Lose a server and re-replicate until every chunk has enough replicas."""
     trio, lost, rest = filled.trio, filled.servers[0], filled.servers[1:]
-    duty = trio.leader.healing_tasks()[0]
-    for _ in range(15):  # until it counts as lost
+    task = trio.leader.healing_tasks()[0]
+    for _ in range(15):  # until the master considers the server lost
         trio.clock.advance(1)
         for server in rest:
             await server.beat()
     for _ in range(ROUNDS_MAX):
-        await duty.run_once()
+        await task.run_once()
         survey = trio.leader.monitor.survey
         if survey is not None and sum(survey.waiting) == 0:
             return len(lost.replicas)
         trio.clock.advance(1)
         for server in rest:
             await server.work()
-    raise SystemExit(f"the repair did not end within {ROUNDS_MAX} turns: {survey}")
+    raise SystemExit(f"the repair did not finish within {ROUNDS_MAX} passes: {survey}")
 
 
 WORKS: dict[str, Callable[[Filled], Awaitable[int]]] = {
@@ -178,7 +178,7 @@ WORKS: dict[str, Callable[[Filled], Awaitable[int]]] = {
 
 
 async def measure(count: int) -> dict[str, float]:
-    """Return the microseconds per item of each work at so many files."""
+    """Return each workload's cost in microseconds per item, with `count` files."""
     filled = await Filled.fill(count)
     for name, work in WORKS.items():
         gc.collect()

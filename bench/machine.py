@@ -1,8 +1,7 @@
-"""The machine below the benchmarks: what it is, and what it can do at this moment.
+"""Describes the benchmark host and detects noise on it.
 
-Four signs of a noisy machine: the same arithmetic took unequally long, so did a small synced write, somebody else used
-the processors while the benchmark stood still, or the hypervisor took time away. Each limit is about twice what a quiet
-machine shows.
+Four signals indicate noise: variation in the time of a fixed computation, variation in fsync latency, CPU use by other
+processes while the benchmark is idle, and CPU steal time. Each threshold is about twice the value on a quiet machine.
 """
 
 from __future__ import annotations
@@ -23,23 +22,23 @@ from typing import Final
 import dfs
 from bench.figures import Calibration, Machine
 
-CHECKOUT = Path(dfs.__file__).resolve().parent.parent  # of the code that is measured
+CHECKOUT = Path(dfs.__file__).resolve().parent.parent  # the code under test
 ARITHMETIC = 400_000  # additions
-ARITHMETIC_TIMES = 5  # the fastest counts
+ARITHMETIC_TIMES = 5  # repetitions; the fastest is used
 FSYNCS = 15
-WATCH_MIN_S = 0.2  # processor time is counted in ticks of 10 ms
-ARITHMETIC_MAX: Final = 1.3  # slowest over median
-FSYNC_MAX: Final = 4.0  # slowest over median: disks vary more
-OTHERS_MAX: Final = 0.25  # processors, in the median: one outlier is not a neighbour
+WATCH_MIN_S = 0.2  # the kernel counts CPU time in ticks of 10 ms
+ARITHMETIC_MAX: Final = 1.3  # slowest / median
+FSYNC_MAX: Final = 4.0  # slowest / median; disks vary more than CPUs
+OTHERS_MAX: Final = 0.25  # CPUs; compared with the median, so that a single spike is ignored
 STOLEN_MAX: Final = 0.05
 _STEAL = 7  # column of /proc/stat
-_IDLE = (3, 4)  # idle, waiting for a disk
-_GET_FLAGS, _SET_FLAGS, _TOP_FOLDER = 0x80086601, 0x40086602, 0x00020000  # FS_IOC_*, FS_TOPDIR_FL of linux/fs.h
+_IDLE = (3, 4)  # idle, iowait
+_GET_FLAGS, _SET_FLAGS, _TOP_DIRECTORY = 0x80086601, 0x40086602, 0x00020000  # FS_IOC_*, FS_TOPDIR_FL of linux/fs.h
 
 
 @dataclass(frozen=True, slots=True)
 class Ticks:
-    """Processor time of the whole machine since it started, in seconds, and of this process."""
+    """CPU time of the machine since boot, and of this process, in seconds."""
 
     total_s: float
     busy_s: float
@@ -48,7 +47,7 @@ class Ticks:
 
     @classmethod
     def now(cls, stat: str = "") -> Ticks:
-        """Read /proc/stat, or the text that is given."""
+        """Parse `stat`, or /proc/stat by default."""
         fields = (stat or Path("/proc/stat").read_text(encoding="ascii")).split("\n", 1)[0].split()[1:9]
         ticks = [int(field) / os.sysconf("SC_CLK_TCK") for field in fields]
         idle_s = sum(ticks[column] for column in _IDLE)
@@ -57,14 +56,14 @@ class Ticks:
 
 
 class Watch:
-    """Looks at the machine again and again; stolen time counts since the last look."""
+    """Probes the machine repeatedly. Steal time is counted from the previous probe."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._last = Ticks.now()
 
     def calibrate(self, group: str) -> Calibration:
-        """Do the fixed pieces of work; about a third of a second."""
+        """Run one probe, which takes about a third of a second."""
         before, began_s = Ticks.now(), time.perf_counter()
         arithmetic_s = min(arithmetic() for _ in range(ARITHMETIC_TIMES))
         while time.perf_counter() - began_s < WATCH_MIN_S:
@@ -74,13 +73,13 @@ class Watch:
         elapsed_s = after.total_s - self._last.total_s
         stolen = (after.stolen_s - self._last.stolen_s) / elapsed_s if elapsed_s else 0.0
         self._last = after
-        return Calibration(group, arithmetic_s, fsync(self._folder), others, stolen, os.getloadavg()[0])
+        return Calibration(group, arithmetic_s, fsync(self._directory), others, stolen, os.getloadavg()[0])
 
 
 def verdict(calibrations: Sequence[Calibration]) -> str:
-    """Return why nothing should be concluded, or nothing when the machine was quiet."""
+    """Return the reasons why results are unreliable, or an empty string if the machine was quiet."""
     if not calibrations:
-        return "the machine was never looked at"
+        return "the machine was not probed"
     reasons = []
     for what, times, limit in (
         ("arithmetic", [each.arithmetic_s for each in calibrations], ARITHMETIC_MAX),
@@ -91,7 +90,7 @@ def verdict(calibrations: Sequence[Calibration]) -> str:
             reasons.append(f"{what} once took {factor:.1f} times its median")
     others = statistics.median(each.others for each in calibrations)
     if others > OTHERS_MAX:
-        reasons.append(f"others used {others:.1f} processors")
+        reasons.append(f"other processes used {others:.1f} CPUs")
     stolen = max(each.stolen for each in calibrations)
     if stolen > STOLEN_MAX:
         reasons.append(f"the hypervisor took {stolen:.0%} of the time")
@@ -99,7 +98,7 @@ def verdict(calibrations: Sequence[Calibration]) -> str:
 
 
 def arithmetic() -> float:
-    """Return the seconds of a fixed piece of work for one processor."""
+    """Return the duration of a fixed single-threaded computation, in seconds."""
     start_s = time.perf_counter()
     total = 0
     for number in range(ARITHMETIC):
@@ -107,9 +106,9 @@ def arithmetic() -> float:
     return time.perf_counter() - start_s
 
 
-def fsync(folder: Path) -> float:
-    """Return the median seconds of a small synced write to a disk."""
-    path, taken = folder / "calibration", []
+def fsync(directory: Path) -> float:
+    """Return the median duration of a 4 KiB write and fdatasync, in seconds."""
+    path, taken = directory / "calibration", []
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         for _ in range(FSYNCS):
@@ -123,29 +122,28 @@ def fsync(folder: Path) -> float:
     return statistics.median(taken)
 
 
-def spread(folder: Path) -> None:
-    """Let folders that are made in `folder` lie far from each other on the disk, where its file system knows that.
+def spread(directory: Path) -> None:
+    """Make ext4 place the subdirectories of `directory` in different block groups (`chattr +T`).
 
-    ext4 does not use the number of a file again for a minute after it was deleted, and looks at each such number
-    whenever it makes a file in that part of the disk: right after `rm -r` of 2,000 files everybody, cp too, makes files
-    20 times more slowly than in a place where nothing was deleted. What is measured is to start in such a place; a new
-    name is needed each time, because the place follows from it.
+    ext4 avoids reusing an inode for a minute after its deletion, and skips over each such inode whenever it allocates
+    one in that block group. After `rm -r` of 2,000 files, file creation there is 20 times slower, for cp as well. Each
+    measurement should therefore start in a fresh group. The group depends on the name, so use a new name each time.
     """
-    fd = os.open(folder, os.O_RDONLY)
+    fd = os.open(directory, os.O_RDONLY)
     try:
         held = bytearray(struct.calcsize("@l"))
         fcntl.ioctl(fd, _GET_FLAGS, held)
         (flags,) = struct.unpack_from("@i", held)
-        fcntl.ioctl(fd, _SET_FLAGS, struct.pack("@l", flags | _TOP_FOLDER))
+        fcntl.ioctl(fd, _SET_FLAGS, struct.pack("@l", flags | _TOP_DIRECTORY))
     except OSError:
-        pass  # another file system
+        pass  # the file system does not support the flag
     finally:
         os.close(fd)
 
 
-def settle(folder: Path) -> None:
-    """Let nothing that was written before lie on what is measured next."""
-    fd = os.open(folder, os.O_RDONLY)
+def settle(directory: Path) -> None:
+    """Flush dirty pages, so that earlier writes do not slow down the next measurement."""
+    fd = os.open(directory, os.O_RDONLY)
     try:
         os.sync()
         os.fsync(fd)
@@ -153,8 +151,8 @@ def settle(folder: Path) -> None:
         os.close(fd)
 
 
-def describe(folder: Path) -> Machine:
-    """Return what runs here, and the file system that holds `folder`."""
+def describe(directory: Path) -> Machine:
+    """Describe this host and the file system that holds `directory`."""
     fields = _fields(Path("/proc/cpuinfo"))
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     return Machine(
@@ -162,14 +160,14 @@ def describe(folder: Path) -> Machine:
         cpu=fields.get("model name", platform.machine()),
         memory=memory,
         kernel=platform.release(),
-        file_system=file_system(folder),
+        file_system=file_system(directory),
         python=platform.python_version(),
     )
 
 
-def file_system(folder: Path, mounts: str = "") -> str:
-    """Return the type of the file system that holds a folder, by the longest mount point above it."""
-    place = folder.resolve()
+def file_system(directory: Path, mounts: str = "") -> str:
+    """Return the type of the file system that holds `directory`, from the longest matching mount point."""
+    place = directory.resolve()
     found, depth = "unknown", -1
     for line in (mounts or Path("/proc/mounts").read_text(encoding="utf-8")).splitlines():
         _, point, kind = line.split()[:3]
@@ -180,7 +178,7 @@ def file_system(folder: Path, mounts: str = "") -> str:
 
 
 def commit() -> str:
-    """Return the commit of the code that runs, "unknown" outside of a repository; changed code is said."""
+    """Return the commit under test, with "-dirty" for uncommitted changes, or "unknown" outside a repository."""
     done = subprocess.run(
         ["git", "describe", "--always", "--dirty", "--exclude=*"],
         cwd=CHECKOUT,

@@ -1,9 +1,8 @@
-"""Where clients are: on a machine of their own, as a network namespace makes it, and on the servers' machine.
+"""Simulates remote clients with network namespaces.
 
-A chunk server hands open files to clients of its machine through a socket that only its own network namespace has (see
-dfs/net/local.py). So clients in another one get every byte over the network, as on another machine. Servers and clients
-each have an address and a link of their own, between them is a switch; the kernel's own work for packets is all there,
-the delay of cables and the limit of a link are not.
+Short-circuit reads use a socket that exists only in the chunk server's network namespace (see dfs/net/local.py), so a
+client in another namespace receives all data over TCP. Servers and clients are connected by veth pairs and a bridge.
+This includes the kernel's packet processing, but not the latency and bandwidth limit of a physical network.
 """
 
 from __future__ import annotations
@@ -18,54 +17,52 @@ from typing import Final
 
 import msgspec
 
-from bench.signals import undisturbed
+from bench.signals import signals_blocked
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
-__all__ = ["Network", "enter", "is_permitted", "laid_out"]
+__all__ = ["Network", "enter", "is_permitted", "network_namespaces"]
 SERVERS, CLIENTS = "servers", "clients"
-_FOLDER: Final = Path("/run/netns")  # where `ip netns add` puts them
+_NETNS_DIRECTORY: Final = Path("/run/netns")  # where `ip netns add` puts them
 _CLONE_NEWNET: Final = 0x40000000  # linux/sched.h
 
 
 class Network(msgspec.Struct, frozen=True):
-    """Names of namespaces, "" for the one that this process is in. Without `clients` there is only one machine."""
+    """Network namespace names; "" is the current namespace. If `clients` is empty, there are no remote clients."""
 
     servers: str = ""
     clients: str = ""
     address: str = "127.0.0.1"  # of the servers
 
     def launcher(self) -> tuple[str, ...]:
-        """Return the words that start a server where servers are."""
+        """Return the command prefix that starts a process in the servers' namespace."""
         return ("/usr/bin/env", "ip", "netns", "exec", self.servers) if self.servers else ()
 
 
 @contextmanager
-def laid_out() -> Iterator[Network]:
-    """Make the namespaces, named after this process, and remove them at the end; say so where that is impossible."""
+def network_namespaces() -> Iterator[Network]:
+    """Create the namespaces and remove them on exit. Fall back to a single host, with a warning, if not permitted."""
     if not is_permitted():
-        print(
-            "network namespaces need root and `ip` (iproute2): all clients are on the servers' machine", file=sys.stderr
-        )
+        print("network namespaces require root and iproute2: all clients run on the servers' host", file=sys.stderr)
         yield Network()
         return
-    with undisturbed():
+    with signals_blocked():
         spaces = Namespaces((SERVERS, CLIENTS)).__enter__()
     try:
         servers, clients = (spaces.launcher(name)[-1] for name in (SERVERS, CLIENTS))
-        print(f"clients on another machine: in the network namespace {clients}", file=sys.stderr, flush=True)
+        print(f"remote clients run in the network namespace {clients}", file=sys.stderr, flush=True)
         yield Network(servers, clients, spaces.address(SERVERS))
     finally:
-        with undisturbed():
+        with signals_blocked():
             spaces.close()
 
 
 def enter(namespace: str) -> None:
-    """Move this process, which must have one thread only, into a namespace for the rest of its life."""
+    """Move this process, which must be single-threaded, into a network namespace permanently."""
     if not namespace:
         return
-    fd = os.open(_FOLDER / namespace, os.O_RDONLY)
+    fd = os.open(_NETNS_DIRECTORY / namespace, os.O_RDONLY)
     try:
-        libc = ctypes.CDLL(None, use_errno=True)  # os.setns came with Python 3.12
+        libc = ctypes.CDLL(None, use_errno=True)  # os.setns requires Python 3.12
         if libc.setns(fd, _CLONE_NEWNET):
             number = ctypes.get_errno()
             raise OSError(number, f"cannot enter the network namespace {namespace}: {os.strerror(number)}")

@@ -1,125 +1,301 @@
-"""docs/reference/performance.md and its plots, written from a report. Run `make performance`.
+"""Renders the performance page and its chart from a benchmark report.
 
-matplotlib (the optional extra `bench`) draws the curves as SVG files. The same report gives the same bytes.
+`make performance` measures and renders. `python -m bench.page REPORT.json PAGE.md` renders a saved report again, and
+the same report always gives the same bytes. The chart requires matplotlib (extra `bench`).
 """
 
 from __future__ import annotations
 
+import argparse
+import statistics
+import sys
+import textwrap
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from bench.aims import DFS, PEER
-from bench.figures import Report
-from bench.table import machine_line, markdown, options_line
+from bench import everyday, trees
+from bench.aims import COLOCATED, DFS, PEER
+from bench.figures import Figure, Key, Report
+from bench.groups import CHUNK_SERVERS, MASTERS
+from bench.network import Network
+from bench.rounds import Sizes
+from bench.table import machine_line
+from dfs.config import MIB
 
-HEAD: Final = """\
-# Performance
-
-Written by `make performance`; do not edit. `make bench` measures the same on your machine, beside its own limits, in
-about fifteen minutes; `make bench QUICK=1` in three.
-
-| | |
-| --- | --- |
-| commit | {commit} |
-| when | {when} |
-| machine | {machine} |
-| options | {options} |
-
-{clients}
-
-Three masters, four chunk servers, 3 replicas, every acknowledged write fsynced on all of them (but for `put,
-unsynced`). All share the processors and the disk of this one machine. Clients are processes. `dfs is` compares with the
-line it stands in: 2.00x is twice as fast. `3x` makes three copies, as replication 3 stores three. A `~` marks what was
-noisy, or where the quartiles of the rounds lie far apart.
-
-"""
-APART: Final = """\
-**`dfs` is a client on another machine than the servers**: it has a network namespace of its own, and every byte passes
-a virtual link and a switch. The delay and the limit of a real cable are not in the figures. `dfs, same machine` is a
-client on the chunk servers' machine, which hand it their open files to read from."""
-TOGETHER: Final = """\
-All clients were on the servers' machine, where chunk servers hand them their open files to read from. Clients elsewhere
-are measured when root runs it."""
-BESIDE: Final = """\
-`peer` is {peer}.
-The same work is done in its mounted folder, in the same run. Its own servers take processor time all along, also while
-dfs is measured.
-
-"""
-GROWTH: Final = """\
-## How cost grows
-
-`python -m bench.linear` measures the masters at 10,000 and at 1,000,000 files.
-
-"""
+GROUPS: Final = ("bulk", "tree", "calls", "everyday")  # the groups that contain the page's workloads
+WIDTH: Final = 120
 
 
-class Plot(NamedTuple):
-    title: str
-    x: str
-    y: str
-    is_log: bool  # the y axis; x always is
+class Row(NamedTuple):
+    """A table row: its label, its workload, and the subject that dfs is compared with, if any."""
+
+    label: str
+    workload: str
+    baseline: str = ""
+    clients: int = 1
 
 
-PLOTS: Final = {
-    "size": Plot("One file, 3 replicas, fsynced", "bytes of the file", "seconds", True),
-    "count": Plot("A tree of 4 KiB files", "files", "microseconds for each file", True),
-    "entries": Plot("One directory", "entries", "microseconds", True),
-    "clients": Plot("Single calls", "client processes", "calls per second", False),
-}
-SIZE_INCHES: Final = (6.4, 4.0)
+class Result(NamedTuple):
+    """The measurements of one row."""
+
+    row: Row
+    own: Figure
+    baseline: Figure | None
+
+    @property
+    def ratios(self) -> list[float]:
+        """The rate of dfs divided by that of the baseline, for each round."""
+        if self.baseline is None:
+            return []
+        return [own / other for own, other in zip(self.own.samples, self.baseline.samples, strict=True)]
 
 
-def write(report: Report, path: Path, peer: str = "") -> None:
-    """Write the page, and its plots into a folder of its name beside it; `peer` says what dfs was compared with."""
-    plots = path.with_suffix("")
-    draw(report, plots)
-    path.write_text(page(report, plots.name, peer), encoding="utf-8")
-
-
-def page(report: Report, plots: str, peer: str = "") -> str:
-    """Return the page; `plots` is the folder of the SVG files as seen from it."""
-    is_apart = any(figure.key.subject == DFS for figure in report.figures)
-    head = HEAD.format(
-        commit=report.commit,
-        when=report.when,
-        machine=machine_line(report.machine),
-        options=options_line(report),
-        clients=APART if is_apart else TOGETHER,
-    )
-    if any(figure.key.subject == PEER for figure in report.figures):
-        head += BESIDE.format(peer=peer or "another file system")
-    pictures = [
-        f"![{plot.title}]({plots}/growth-{name}.svg)\n" for name, plot in PLOTS.items() if report.curves_of(name)
+def mount_rows(sizes: Mapping[str, Any]) -> list[Row]:
+    large = f"{sizes['large'] // MIB:,} MiB"
+    return [
+        Row(f"`tar x`, {sizes['sources']:,} source files", everyday.UNTAR, PEER),
+        Row("Read the tree (`diff -r`)", everyday.READ_TREE, PEER),
+        Row("`rm -r` of the tree", everyday.REMOVE, PEER),
+        Row("`git clone` of the tree", everyday.CLONE, PEER),
+        Row(f"Write {large} and fsync", everyday.WRITE_LARGE, PEER),
+        Row(f"Read {large}", everyday.READ_LARGE, PEER),
+        Row(f"{sizes['overwrites']:,} random 4 KiB overwrites, each fsynced", everyday.OVERWRITE, PEER),
+        Row(f"{sizes['commits']:,} single-row SQLite commits", everyday.SQLITE, PEER),
     ]
-    return head + markdown(report) + "\n" + GROWTH + "\n".join(pictures)
 
 
-def draw(report: Report, folder: Path) -> list[Path]:
-    """Draw what there are curves of; return the files."""
-    folder.mkdir(parents=True, exist_ok=True)
-    return [_draw(name, plot, report, folder) for name, plot in PLOTS.items() if report.curves_of(name)]
+def library_rows(sizes: Mapping[str, Any]) -> list[Row]:
+    large, concurrency = f"{sizes['large'] // MIB:,} MiB", sizes["concurrency"]
+    return [
+        Row(f"`put`, {large}", "put, fsynced", "3x cp + fsync"),
+        Row(f"`get`, {large}", "get to a file", "cp"),
+        Row(f"`put -r`, {sizes['tree']:,} files of 4 KiB", trees.PUT, "3x cp -r + sync"),
+        Row("`mkdir`, 1 client", "mkdir"),
+        Row(f"`mkdir`, {concurrency} clients", "mkdir", clients=concurrency),
+        Row("`stat`, 1 client", "stat"),
+        Row(f"`stat`, {concurrency} clients", "stat", clients=concurrency),
+    ]
 
 
-def _draw(name: str, plot: Plot, report: Report, folder: Path) -> Path:
-    import matplotlib as mpl  # noqa: PLC0415 - optional: tables need none
-    from matplotlib.figure import Figure  # noqa: PLC0415
+def required_keys(sizes: Sizes, network: Network) -> frozenset[Key]:
+    """Return the measurements that a run for the page must include."""
+    # Not shown: "touch" creates the files for "stat", and the removal clears the destination of the next "put -r".
+    hidden = [Row("", "touch"), Row("", "touch", clients=sizes.concurrency), Row("", trees.REMOVE)]
+    own = DFS if network.clients else COLOCATED
+    return frozenset(
+        Key(row.workload, subject, row.clients)
+        for row in (*mount_rows(asdict(sizes)), *library_rows(asdict(sizes)), *hidden)
+        for subject in (own, row.baseline)
+        if subject
+    )
 
-    path = folder / f"growth-{name}.svg"
-    with mpl.rc_context({"svg.hashsalt": name, "svg.fonttype": "none", "font.size": 10}):
-        figure = Figure(figsize=SIZE_INCHES, layout="constrained")
-        axes = figure.add_subplot()
-        for curve in report.curves_of(name):
-            axes.plot(curve.x, curve.y, marker="o", markersize=4, label=curve.line)
-        axes.set_xscale("log", base=2 if name in ("size", "clients") else 10)
-        if plot.is_log:
-            axes.set_yscale("log")
-        else:
-            axes.set_ylim(bottom=0)
-        axes.set_title(plot.title)
-        axes.set_xlabel(plot.x)
-        axes.set_ylabel(plot.y)
-        axes.grid(visible=True, alpha=0.3)
-        axes.legend(frameon=False)
-        figure.savefig(path, metadata={"Date": None})
-    return path
+
+def results(report: Report, rows: Sequence[Row]) -> list[Result]:
+    """Return the results of the rows that were measured on dfs."""
+    subject = DFS if _has_remote_clients(report) else COLOCATED
+    return [
+        Result(row, own, report.figure(Key(row.workload, row.baseline, row.clients)))
+        for row in rows
+        if (own := report.figure(Key(row.workload, subject, row.clients))) is not None
+    ]
+
+
+def write(report: Report, path: Path) -> None:
+    """Write the page and, if a peer was measured, the chart as an SVG file with the same stem."""
+    chart = path.with_suffix(".svg")
+    text = page(report, chart.name)
+    if compared := [result for result in results(report, mount_rows(report.options)) if result.ratios]:
+        draw(compared, _peer_name(report), chart)
+    path.write_text(text, encoding="utf-8")
+
+
+def page(report: Report, chart: str) -> str:
+    """Return the page as Markdown. `chart` is the relative path of the SVG file."""
+    blocks = [
+        "# Performance",
+        _paragraph(
+            f"All results come from one machine that runs the whole cluster and its clients: "
+            f"{machine_line(report.machine)}. Each cell shows the median of {report.options['rounds']} rounds, with "
+            "the minimum and maximum in parentheses. Higher is better, and a ratio above 1 means that dfs is faster."
+        ),
+        *_mount_section(report, chart),
+        *_library_section(report),
+        *_scale_section(report),
+        *_method_section(report),
+    ]
+    return "\n\n".join(blocks) + "\n"
+
+
+def _mount_section(report: Report, chart: str) -> list[str]:
+    measured, peer = results(report, mount_rows(report.options)), _peer_name(report)
+    if not measured:
+        return []
+    if not any(result.ratios for result in measured):
+        return ["## Mount", _table(("Job", "dfs"), [(result.row.label, _rate(result.own)) for result in measured])]
+    cells = [(result.row.label, _rate(result.own), _rate(result.baseline), _ratio(result)) for result in measured]
+    return [
+        "## Mount",
+        _paragraph(
+            f"The same programs run on a dfs mount and on a mount of {peer}. dfs fsyncs data and metadata before it "
+            f"acknowledges them. {report.peer_note}"
+        ),
+        _table(("Job", "dfs", peer, "Ratio"), cells),
+        f"![Speed of the dfs mount relative to {peer}]({chart})",
+    ]
+
+
+def _library_section(report: Report) -> list[str]:
+    cells = [
+        (
+            result.row.label,
+            _rate(result.own),
+            f"{result.row.baseline}: {_rate(result.baseline)}" if result.baseline else "",
+            _ratio(result),
+        )
+        for result in results(report, library_rows(report.options))
+    ]
+    return [
+        "## Client library",
+        _paragraph(
+            "The client library and the `dfs` command talk to the servers directly, without FUSE. The times exclude "
+            "the start-up of Python. A `3x` baseline makes three sequential copies on the local disk, which writes as "
+            "much data as three replicas. Rates for several clients are totals."
+        ),
+        _table(("Operation", "dfs", "Local disk", "Ratio"), cells),
+    ]
+
+
+def _scale_section(report: Report) -> list[str]:
+    if not report.memory_per_file:
+        return []
+    return [
+        "## Scale",
+        _paragraph(
+            f"Each master holds the whole namespace in memory and uses **{report.memory_per_file:,.0f} bytes per "
+            f"file**, measured as resident memory with {report.options['master_files']:,} files of one chunk and three "
+            "replicas each. Plan for twice that, because a second copy can exist while a checkpoint is written or "
+            "received."
+        ),
+        (
+            "| Command | Measures |\n| --- | --- |\n"
+            "| `python bench/state_scale.py` | A master's memory per file, checkpoint time and restart time |\n"
+            "| `python -m bench.linear` | A master's CPU time per item with 10,000 and 1,000,000 files |\n"
+            "| `python -m bench.chunk_server_scale` | A chunk server's memory per replica and start-up time |"
+        ),
+    ]
+
+
+def _method_section(report: Report) -> list[str]:
+    clients = (
+        "The dfs clients, including the mount, run in a separate network namespace, so all data travels over TCP."
+        if _has_remote_clients(report)
+        else "The dfs clients run on the servers' host and read replica files directly (short-circuit reads)."
+    )
+    items = (
+        (
+            f"The cluster has {MASTERS} masters and {CHUNK_SERVERS} chunk servers, with 3 replicas and fsync on. All "
+            "processes share the CPUs and one disk, so the results do not show scaling across machines."
+        ),
+        f"{clients} The latency and bandwidth limit of a physical network are not included.",
+        (
+            "Each round runs every job on both sides, one right after the other. The ratio is computed per round, so a "
+            f"slow period affects both sides alike. Warm-up rounds (here {report.options['warm_ups']}) are discarded."
+        ),
+        (
+            "Before a read from a mount, the file data is evicted from that mount's page cache. The servers read from "
+            "their own page cache, not from the disk."
+        ),
+        f"Measured on {report.when[:10]} at commit {report.commit}.",
+    )
+    return [
+        "## Method",
+        "\n".join(_paragraph(f"- {item}", indent="  ") for item in items),
+        "This page is generated. To reproduce it, run as root on an idle machine:",
+        '```sh\nmake performance ARGS="--against /mnt/other --peer NAME --peer-note TEXT"\n```',
+        _paragraph(
+            "`python -m bench.page build/bench.json docs/reference/performance.md` renders the saved results again "
+            "without measuring. `make bench` runs many more workloads and prints them in the terminal."
+        ),
+    ]
+
+
+def draw(compared: Sequence[Result], peer: str, path: Path) -> None:
+    """Draw each median ratio as a bar on a logarithmic axis, with whiskers for the minimum and maximum."""
+    import matplotlib as mpl  # noqa: PLC0415 - optional dependency
+    from matplotlib.figure import Figure as Chart  # noqa: PLC0415
+    from matplotlib.ticker import NullLocator  # noqa: PLC0415
+
+    with mpl.rc_context({"svg.hashsalt": "performance", "svg.fonttype": "none", "font.size": 10}):
+        chart = Chart(figsize=(8.0, 3.8), layout="constrained")
+        axes = chart.add_subplot()
+        for position, result in enumerate(compared):
+            low, median, high = min(result.ratios), statistics.median(result.ratios), max(result.ratios)
+            axes.barh(position, median - 1, left=1, height=0.6, color="#4c78a8" if median >= 1 else "#f58518")
+            axes.errorbar(median, position, xerr=[[median - low], [high - median]], color="black", capsize=3, lw=1)
+        limit = 1.3 * max(2.0, *(max(ratio, 1 / ratio) for result in compared for ratio in result.ratios))
+        axes.set_xscale("log", base=2)
+        axes.set_xlim(1 / limit, limit)
+        axes.xaxis.set_major_formatter("{x:.3g}x")
+        axes.xaxis.set_minor_locator(NullLocator())
+        axes.set_yticks(range(len(compared)), [result.row.label.replace("`", "") for result in compared])
+        axes.invert_yaxis()
+        axes.axvline(1, color="black", linewidth=1)
+        axes.set_axisbelow(True)
+        axes.grid(axis="x", alpha=0.3)
+        axes.set_title(f"dfs mount relative to {peer}")
+        axes.set_xlabel("Speed ratio (above 1x: dfs is faster)")
+        chart.savefig(path, metadata={"Date": None, "Creator": None})
+
+
+def _has_remote_clients(report: Report) -> bool:
+    return any(figure.key.subject == DFS for figure in report.figures)
+
+
+def _peer_name(report: Report) -> str:
+    return report.peer or "another file system"
+
+
+def _rate(figure: Figure | None) -> str:
+    if figure is None:
+        return ""
+    low, median, high = map(_rounded, (min(figure.samples), figure.median, max(figure.samples)))
+    return f"{median} {figure.unit}/s ({low} to {high})"
+
+
+def _ratio(result: Result) -> str:
+    ratios = result.ratios
+    return f"**{statistics.median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})" if ratios else ""
+
+
+def _rounded(value: float) -> str:
+    """Format a rate with three significant digits."""
+    return f"{float(f'{value:.3g}'):,.10g}"
+
+
+def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    lines = [headings, ["---", *["---:"] * (len(headings) - 1)], *rows]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def _paragraph(text: str, indent: str = "") -> str:
+    return textwrap.fill(text, WIDTH, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+
+
+def main(arguments: Sequence[str]) -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.page", description="Render the page from saved results.")
+    parser.add_argument("report", type=Path, help="the JSON file of a run with --page")
+    parser.add_argument("page", type=Path, help="the Markdown file to write")
+    given = parser.parse_args(arguments)
+    try:
+        report = Report.load(given.report)
+        if missing := sorted(set(asdict(Sizes())) - set(report.options)):
+            sys.exit(f"{given.report} lacks the options {', '.join(missing)}; run `make performance` again")
+        write(report, given.page)
+    except (OSError, ValueError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,8 +1,7 @@
-"""Two checkouts measured in one run, in turns: what a change gains or costs on a machine whose speed varies.
+"""Compares two checkouts in one run by alternating between them, which cancels out drift in the machine's speed.
 
-Each process runs the benchmarks of this checkout with the `dfs` of its own, on a cluster of its own. One of them works
-at a time: a measure by the first, the same by the second, the next by the second, the same by the first, and so on.
-Clients are on another machine than the servers, if that is possible.
+Each side is a process that runs this checkout's benchmarks against its own `dfs` package and its own cluster. Only one
+side measures at a time, in the order A B, B A, A B and so on. Clients are remote if network namespaces are available.
 """
 
 from __future__ import annotations
@@ -24,28 +23,28 @@ from rich.table import Table
 
 from bench.figures import Figure, Report, quartiles
 from bench.groups import Plan, measure
-from bench.signals import undisturbed, unwind_when_told
+from bench.signals import exit_on_signals, signals_blocked
 from bench.table import machine_line, noise_lines, number
 from dfs.errors import DfsError
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 TURN: Final = b"turn\n"
-END_WAIT_S: Final = 60.0  # for a cluster to be stopped and its files to be removed
-HEADINGS: Final = ("workload", "clients", "who", "other", "this", "this is", "quartiles")
+END_WAIT_S: Final = 60.0  # time to stop a cluster and remove its files
+HEADINGS: Final = ("workload", "clients", "subject", "other", "this", "this is", "quartiles")
 
 
 class Side:
-    """One checkout, measured by a process that works only when it is its turn. A context manager."""
+    """A context manager for the process that measures one checkout. The process runs only during its turn."""
 
-    def __init__(self, name: str, checkout: Path, plan: Plan, folder: Path) -> None:
+    def __init__(self, name: str, checkout: Path, plan: Plan, directory: Path) -> None:
         self._name = name
-        self._report = folder / f"{name}.json"
-        code = folder / name  # holds this checkout's `dfs` and nothing else of it
+        self._report = directory / f"{name}.json"
+        code = directory / name  # exposes only the checkout's `dfs` package, not its `bench`
         code.mkdir()
         (code / "dfs").symlink_to(checkout.resolve() / "dfs")
-        (folder / "plan.json").write_bytes(msgspec.json.encode(plan))
+        (directory / "plan.json").write_bytes(msgspec.json.encode(plan))
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "bench.pair", str(folder / "plan.json"), str(self._report)],
+            [sys.executable, "-P", "-m", "bench.pair", str(directory / "plan.json"), str(self._report)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": f"{code}{os.pathsep}{ROOT}"},
@@ -55,34 +54,34 @@ class Side:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
-        """Wait for its end, and cause it when this run failed."""
+        """Wait for the process to exit. Terminate it first if the run failed."""
         assert self._process.stdin is not None, "it has a pipe"
         assert self._process.stdout is not None, "it has a pipe"
         if kind is not None:
             self._process.terminate()
-        with undisturbed():
+        with signals_blocked():
             try:
                 self._process.wait(END_WAIT_S)
             except subprocess.TimeoutExpired:
                 self._process.kill()
                 self._process.wait()
         for pipe in (self._process.stdin, self._process.stdout):
-            with contextlib.suppress(BrokenPipeError):  # it has died before it took its turn
+            with contextlib.suppress(BrokenPipeError):  # the process died before its turn
                 pipe.close()
 
     def work(self) -> bool:
-        """Let it work until its next measure; return False when it has done all. Raises `DfsError` when it failed."""
+        """Run the side until its next measurement. Return False when it is finished; raise `DfsError` if it failed."""
         assert self._process.stdin is not None, "it has a pipe"
         assert self._process.stdout is not None, "it has a pipe"
         try:
             self._process.stdin.write(TURN)
             self._process.stdin.flush()
         except BrokenPipeError:
-            pass  # it has died, as the next line finds
+            pass  # the process died; the read below detects that
         if self._process.stdout.readline() == TURN:
             return True
         if code := self._process.wait():
-            raise DfsError(f"measuring the {self._name} checkout ended with {code}")
+            raise DfsError(f"the benchmark of the {self._name} checkout exited with status {code}")
         return False
 
     def report(self) -> Report:
@@ -92,9 +91,9 @@ class Side:
 def measure_pair(plan: Plan, other: Path) -> tuple[Report, Report]:
     """Return the reports of this checkout and of the other one."""
     with (
-        tempfile.TemporaryDirectory(prefix="dfs-pair-") as folder,
-        Side("this", ROOT, plan, Path(folder)) as this,
-        Side("other", other, plan, Path(folder)) as that,
+        tempfile.TemporaryDirectory(prefix="dfs-pair-") as directory,
+        Side("this", ROOT, plan, Path(directory)) as this,
+        Side("other", other, plan, Path(directory)) as that,
     ):
         waiting = [that, this]
         while waiting:
@@ -104,16 +103,16 @@ def measure_pair(plan: Plan, other: Path) -> tuple[Report, Report]:
 
 
 def pairs(this: Report, other: Report) -> Iterator[tuple[Figure, Figure]]:
-    """Yield what both have measured."""
+    """Yield the results that both reports contain."""
     for figure in this.figures:
         if (beside := other.figure(figure.key)) is not None:
             yield figure, beside
 
 
 def rows(this: Report, other: Report) -> list[tuple[str, ...]]:
-    """Return the cells of each pair: both medians, and the median and the quartiles of the rounds' ratios.
+    """Return a table row for each pair: both medians, then the median and quartiles of the per-round ratios.
 
-    A slow minute hits both sides of a round, but not all rounds: the ratio of the medians would tell of it.
+    A slow period affects both sides of a round but not all rounds, so it would distort the ratio of the medians.
     """
     found: list[tuple[str, ...]] = []
     for figure, beside in pairs(this, other):
@@ -135,11 +134,11 @@ def rows(this: Report, other: Report) -> list[tuple[str, ...]]:
 
 
 def show(this: Report, other: Report, console: Console) -> None:
-    """Print the table, and what the machine did meanwhile."""
-    title = f"this checkout ({this.commit}) beside the other one ({other.commit}), {this.when}"
+    """Print the comparison and any noise warnings."""
+    title = f"this checkout ({this.commit}) against the other ({other.commit}), {this.when}"
     table = Table(title=title, caption=machine_line(this.machine))
     for heading in HEADINGS:
-        table.add_column(heading, justify="left" if heading in ("workload", "who") else "right", no_wrap=True)
+        table.add_column(heading, justify="left" if heading in ("workload", "subject") else "right", no_wrap=True)
     for row in rows(this, other):
         table.add_row(*row)
     console.print(table)
@@ -153,16 +152,16 @@ def _wait() -> None:
 
 
 def main(words: Sequence[str]) -> None:
-    """The root of a side's process."""
-    unwind_when_told()
+    """Entry point of a side's process."""
+    exit_on_signals()
     plan, report = map(Path, words)
 
     def take_turn() -> None:
-        """Say that this process could measure, and wait until it may."""
+        """Signal readiness to the parent and wait for this side's turn."""
         sys.stdout.buffer.write(TURN)
         sys.stdout.buffer.flush()
         _wait()
-        print(f"{report.stem:6}", end="", file=sys.stderr, flush=True)  # the line that follows is its
+        print(f"{report.stem:6}", end="", file=sys.stderr, flush=True)  # prefix for the next progress line
 
     try:
         _wait()

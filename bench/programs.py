@@ -1,9 +1,6 @@
-"""What Python's data programs do: a directory stored through fsspec, some columns of a table, and a large file read
-through `open`, whose processor time counts.
+"""Workloads of Python data tools: an fsspec directory upload, a Parquet column read, and the CPU cost of `open`.
 
-Owns: these measures. Refuses to know: why a figure is what it is.
-
-The first two need the programs that they are about (extra `dev`), and are left out where these are not installed.
+The first two are skipped unless fsspec, pandas and pyarrow (extra `dev`) are installed.
 """
 
 from __future__ import annotations
@@ -18,25 +15,25 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.crowd import ONCE, Step, rate, run_crowd
+from bench.clients import ONCE, Step, rate, run_clients
 from bench.demo import write_random
 from bench.figures import Key
 from bench.raw_socket import serving
 from bench.rounds import Measure, Site
-from bench.targets import DfsTarget, Target, Where, clients_of
+from bench.targets import DfsTarget, Endpoint, Target, clients_of
 from bench.trees import write_tree
 from dfs.config import MIB
 
-FOLDER = "put(dir) of 4 KiB files"
+PUT_DIRECTORY = "put(dir) of 4 KiB files"
 TABLE = "parquet, 3 of 40 columns"
-READ = "read by open, processor time"
+READ = "read by open, CPU time"
 COLUMNS, WANTED = 40, ["c3", "c17", "c31"]
-ROWS_SHARE = 8  # the table is so many times smaller than the large file
-TABLES = 10  # read in a row: one takes too short a time to be measured
-READ_SIZE = MIB  # of one call
+ROWS_SHARE = 8  # the table is this many times smaller than the large file
+TABLES = 10  # reads per measurement; a single one is too short to time
+READ_SIZE = MIB  # per call
 STORED = "/programs.bin"
 
-Work = Callable[[Any], object]  # gets the file system of fsspec
+Work = Callable[[Any], object]  # takes the fsspec file system
 
 
 @contextmanager
@@ -44,15 +41,15 @@ def programs(site: Site) -> Iterator[list[Measure]]:
     clients = clients_of(site.cluster.access, site.network)
     measures: list[Measure] = []
     if importlib.util.find_spec("fsspec"):
-        measures += _folders(site, clients)
+        measures += _directories(site, clients)
         if importlib.util.find_spec("pandas") and importlib.util.find_spec("pyarrow"):
             measures += _tables(site, clients)
     with _reads(site, clients) as reads:
         yield [*measures, *reads]
 
 
-def _folders(site: Site, clients: list[Where]) -> Iterator[Measure]:
-    count, numbers, source = site.sizes.listed, itertools.count(), site.folder / "small"
+def _directories(site: Site, clients: list[Endpoint]) -> Iterator[Measure]:
+    count, numbers, source = site.sizes.listed, itertools.count(), site.directory / "small"
     write_tree(source, count)
 
     def put(fs: Any) -> None:
@@ -63,17 +60,17 @@ def _folders(site: Site, clients: list[Where]) -> Iterator[Measure]:
         for path in source.glob("*/*"):
             fs.put_file(str(path), f"{target}/{path.parent.name}/{path.name}")
 
-    for subject, where, work in (
-        *((where.subject, where, put) for where in clients),
+    for subject, endpoint, work in (
+        *((endpoint.subject, endpoint, put) for endpoint in clients),
         ("one by one", clients[0], put_one_by_one),
     ):
-        yield _measure(site, Key(FOLDER, subject), "files", count, work, where.namespace)
+        yield _measure(site, Key(PUT_DIRECTORY, subject), "files", count, work, endpoint.namespace)
 
 
-def _tables(site: Site, clients: list[Where]) -> Iterator[Measure]:
-    pandas: Any = importlib.import_module("pandas")  # before any process of a client begins
+def _tables(site: Site, clients: list[Endpoint]) -> Iterator[Measure]:
+    pandas: Any = importlib.import_module("pandas")  # import before the client processes fork
     numpy: Any = importlib.import_module("numpy")
-    local, stored = site.folder / "table.parquet", "/programs.parquet"
+    local, stored = site.directory / "table.parquet", "/programs.parquet"
     rows = site.sizes.large // ROWS_SHARE // COLUMNS // 8
 
     def write(fs: Any) -> None:
@@ -91,14 +88,14 @@ def _tables(site: Site, clients: list[Where]) -> Iterator[Measure]:
 
     _run(site, write, clients[0].namespace)
     yield _measure(site, Key(TABLE, "local"), "tables", TABLES, read(str(local)), "")
-    for where in clients:
-        yield _measure(site, Key(TABLE, where.subject), "tables", TABLES, read(stored), where.namespace)
+    for endpoint in clients:
+        yield _measure(site, Key(TABLE, endpoint.subject), "tables", TABLES, read(stored), endpoint.namespace)
 
 
 @contextmanager
-def _reads(site: Site, clients: list[Where]) -> Iterator[list[Measure]]:
-    """Measure the processor time of a client, and that of the least that could be done: to receive and verify."""
-    source = site.folder / "large.bin"
+def _reads(site: Site, clients: list[Endpoint]) -> Iterator[list[Measure]]:
+    """Measure a client's CPU time for a read. The baseline only receives the bytes and verifies their checksums."""
+    source = site.directory / "large.bin"
     write_random(source, site.sizes.large)
     used_s = multiprocessing.get_context("fork").Value("d")
 
@@ -106,31 +103,34 @@ def _reads(site: Site, clients: list[Where]) -> Iterator[list[Measure]]:
         target.put_file(source, STORED)
 
     def read(target: Target) -> None:
-        assert isinstance(target, DfsTarget), "only clients of dfs are asked"
+        assert isinstance(target, DfsTarget), "this workload runs on dfs only"
         with target.client.open(STORED) as file:
             while file.read(READ_SIZE):
                 pass
 
-    def run(where: Where, work: Callable[[Target], object]) -> float:
-        """Return the MiB for each second of processor time of the work in a client process."""
+    def run(endpoint: Endpoint, work: Callable[[Target], object]) -> float:
+        """Run `work` in a client process and return MiB per second of CPU time."""
 
         @contextmanager
         def job(_: int) -> Iterator[Step]:
-            with where.opened() as target:
+            with endpoint.opened() as target:
                 before_s = time.process_time()
                 yield lambda _: work(target)
                 used_s.value = time.process_time() - before_s
 
-        run_crowd(1, job, ONCE, where.namespace)
+        run_clients(1, job, ONCE, endpoint.namespace)
         return site.sizes.large / MIB / float(used_s.value)
 
-    def measure(where: Where, work: Callable[[Target], object]) -> Measure:
-        return Measure(Key(READ, where.subject), "MiB", lambda _: run(where, work))
+    def measure(endpoint: Endpoint, work: Callable[[Target], object]) -> Measure:
+        return Measure(Key(READ, endpoint.subject), "MiB", lambda _: run(endpoint, work))
 
     run(clients[0], put)
     with serving(source, site.network) as sender:
-        floor = Where("raw socket, verified", root=site.folder, namespace=clients[0].namespace)
-        yield [*(measure(where, read) for where in clients), measure(floor, lambda _: sender.receive(verified=True))]
+        floor = Endpoint("raw socket, verified", root=site.directory, namespace=clients[0].namespace)
+        yield [
+            *(measure(endpoint, read) for endpoint in clients),
+            measure(floor, lambda _: sender.receive(verified=True)),
+        ]
 
 
 def _measure(site: Site, key: Key, unit: str, count: int, work: Work, namespace: str) -> Measure:
@@ -138,12 +138,12 @@ def _measure(site: Site, key: Key, unit: str, count: int, work: Work, namespace:
 
 
 def _run(site: Site, work: Work, namespace: str) -> float:
-    """Do it twice in a process of its own, and return how often in a second the second time was."""
+    """Run `work` twice in a new process and return the rate of the second run, in runs per second."""
 
     @contextmanager
     def job(_: int) -> Iterator[Step]:
         fs = importlib.import_module("fsspec").filesystem("dfs", config=str(site.cluster.config_path))
-        work(fs)  # programs import much at their first call
+        work(fs)  # warm-up: the first call triggers many imports
         yield lambda _: work(fs)
 
-    return rate(run_crowd(1, job, ONCE, namespace))
+    return rate(run_clients(1, job, ONCE, namespace))

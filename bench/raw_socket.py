@@ -1,4 +1,4 @@
-"""The physical limit of a read: sendfile from the page cache through a TCP socket, by the network that clients have."""
+"""The upper bound for a remote read: sendfile from the page cache through a TCP socket on the clients' network."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from bench.network import Network, enter
-from bench.signals import hear_again, undisturbed
+from bench.signals import signals_blocked, unblock_signals
 from dfs.checksum import BLOCK_SIZE, crc32c
 from dfs.config import MIB
 from dfs.errors import DfsError
@@ -22,18 +22,18 @@ START_WAIT_S = 30.0
 
 
 class Sender:
-    """A process that sends one whole file to whoever connects."""
+    """Handle to a process that sends one file on each connection."""
 
     def __init__(self, address: str, port: int, size: int) -> None:
-        self._place = (address, port)
+        self._address = (address, port)
         self._size = size
 
     def receive(self, *, verified: bool) -> int:
-        """Receive the file into a buffer that is used again; return its size."""
+        """Receive the file into a reused buffer and return its size."""
         received, buffer = 0, memoryview(bytearray(BUFFER))
         with socket.socket() as sock:
             tune(sock, is_bulk=True)
-            sock.connect(self._place)
+            sock.connect(self._address)
             while received < self._size:
                 filled = 0
                 while filled < BUFFER and (count := sock.recv_into(buffer[filled:])):
@@ -49,19 +49,19 @@ class Sender:
 
 @contextmanager
 def serving(path: Path, network: Network) -> Iterator[Sender]:
-    """Serve a file from where the servers are, by a process of its own until the end."""
+    """Serve a file from a child process in the servers' network namespace."""
     context = multiprocessing.get_context("fork")
     own, theirs = context.Pipe(duplex=False)
     process = context.Process(target=_serve, args=(path, network, theirs), daemon=True)
-    with undisturbed():
+    with signals_blocked():
         process.start()
     theirs.close()
     try:
         if not own.poll(START_WAIT_S):
-            raise DfsError(f"no raw socket listened at {network.address} within {START_WAIT_S:.0f} s")
+            raise DfsError(f"the raw socket server did not listen on {network.address} within {START_WAIT_S:.0f} s")
         yield Sender(network.address, own.recv(), path.stat().st_size)
     except EOFError:
-        raise DfsError(f"the process with a raw socket at {network.address} died") from None
+        raise DfsError(f"the raw socket server on {network.address} died") from None
     finally:
         process.kill()
         process.join()
@@ -69,7 +69,7 @@ def serving(path: Path, network: Network) -> Iterator[Sender]:
 
 
 def _serve(path: Path, network: Network, port: Connection) -> None:
-    hear_again()
+    unblock_signals()
     enter(network.servers)
     listener = socket.create_server((network.address, 0))
     tune(listener, is_bulk=True)

@@ -1,14 +1,14 @@
-"""Groups of measures, run in interleaved rounds: a slow minute of the machine hits all that are compared."""
+"""Runs measurements in interleaved rounds, so that a slow period of the machine affects all subjects alike."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.aims import BESIDE, DFS
+from bench.aims import COLOCATED, DFS
 from bench.demo import PRODUCTION
 from bench.figures import Calibration, Figure, Key
 from bench.machine import Watch, settle, verdict
@@ -16,27 +16,31 @@ from bench.network import Network
 from dfs.config import GIB
 from dfs.testing.cluster import ClusterUnderTest
 
-PATIENT = {
+SETTINGS = {
     **PRODUCTION,
-    "garbage_grace": "1 s",  # but for this: a round's garbage must not lie in the way of the next one
-    "scrub_period": "0 s",  # nor shall a scrubber wake up in the midst of one measure
+    "garbage_grace": "1 s",  # so that one round's garbage is collected before the next round
+    "scrub_period": "0 s",  # so that the scrubber does not disturb a measurement
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How much is done."""
+    """Workload sizes."""
 
     rounds: int = 3
-    warm_ups: int = 1  # rounds before those, which do not count; their numbers are negative
-    seconds: float = 1.0  # of single calls by each client
-    crowd: int = 8  # clients that work at the same time
-    large: int = GIB  # bytes of the large file
-    tree: int = 10_000  # small files of a tree
-    listed: int = 1_000  # entries of the listed directory
-    records: int = 10_000  # small ones that are appended
+    warm_ups: int = 1  # discarded rounds before the measured ones; they have negative numbers
+    seconds: float = 1.0  # duration of a single-call workload
+    concurrency: int = 8  # concurrent clients
+    large: int = GIB  # size of the large file in bytes
+    tree: int = 10_000  # files in the tree of small files
+    listed: int = 1_000  # entries in the listed directory
+    records: int = 10_000  # small records to append
     appenders: int = 16
-    is_settled: bool = True  # whether the disk is drained before each measure
+    sources: int = 700  # files in the source tree for tar and git
+    overwrites: int = 1_200  # fsynced 4 KiB overwrites
+    commits: int = 200  # SQLite transactions
+    master_files: int = 1_000_000  # files in the master whose memory is measured
+    is_settled: bool = True  # whether dirty pages are flushed before each measurement
 
     @property
     def all_rounds(self) -> range:
@@ -44,24 +48,31 @@ class Sizes:
 
 
 FULL = Sizes()
-QUICK = Sizes(rounds=1, seconds=0.3, large=GIB // 4, tree=2_000, records=4_000)
+PAGE = Sizes(large=GIB // 4, tree=5_000, commits=100)
+QUICK = Sizes(
+    rounds=1, seconds=0.3, large=GIB // 4, tree=2_000, records=4_000, overwrites=300, commits=50, master_files=100_000
+)
 TINY = Sizes(
     rounds=1,
     warm_ups=0,
     seconds=0.05,
-    crowd=2,
+    concurrency=2,
     large=4 << 20,
     tree=40,
     listed=20,
     records=64,
     appenders=2,
+    sources=10,
+    overwrites=5,
+    commits=3,
+    master_files=5_000,
     is_settled=False,
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Measure:
-    """One thing to measure: `run(round)` prepares, does it, cleans up, and returns its rate in `unit` per second."""
+    """One measurement. `run(round)` sets up, runs and cleans up, and returns the rate in `unit` per second."""
 
     key: Key
     unit: str
@@ -70,47 +81,51 @@ class Measure:
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """Where a group works: a cluster, a folder of its own on the local disk, and an empty one of a peer, if any.
+    """The environment of a group: a cluster, a private local directory and, optionally, an empty one on the peer.
 
-    Other groups may have left files in the cluster. `take_turn` returns when no other run measures (bench.pair).
+    The cluster may hold files of earlier groups. `take_turn` blocks while the other run of a pair measures.
     """
 
     cluster: ClusterUnderTest
-    folder: Path
+    directory: Path
     peer: Path | None
     sizes: Sizes
     network: Network
     take_turn: Callable[[], None] | None = None
 
     def is_paired(self, key: Key) -> bool:
-        """Whether two versions of dfs are compared by it: they are by the clients that count most, and alone."""
-        return key.subject.startswith(DFS) and not (key.subject == BESIDE and self.network.clients)
+        """Whether a paired run includes this measurement. It skips baselines and prefers remote clients."""
+        return key.subject.startswith(DFS) and not (key.subject == COLOCATED and self.network.clients)
 
     def settle(self) -> None:
         if self.sizes.is_settled:
-            settle(self.folder)
+            settle(self.directory)
 
 
 Group = Callable[[Site], AbstractContextManager[Sequence[Measure]]]
 
 
-def run_group(name: str, group: Group, site: Site) -> tuple[list[Figure], list[Calibration]]:
-    """Return what all measures of a group found, and how the machine was meanwhile."""
+def run_group(
+    name: str, group: Group, site: Site, keys: Container[Key] | None = None
+) -> tuple[list[Figure], list[Calibration]]:
+    """Run a group's measurements, or only those in `keys`. Return the results and the probes of the machine."""
     samples: dict[Key, list[float]] = {}
     units: dict[Key, str] = {}
-    watch, calibrations = Watch(site.folder), []
+    watch, calibrations = Watch(site.directory), []
     with group(site) as measures:
         for round_ in site.sizes.all_rounds:
             site.settle()
             calibrations.append(watch.calibrate(name))
             for measure in measures:
+                if keys is not None and measure.key not in keys:
+                    continue
                 if site.take_turn is not None:
                     if not site.is_paired(measure.key):
                         continue
                     site.take_turn()
                 site.settle()
                 rate = measure.run(round_)
-                tell(name, round_, site.sizes.rounds, measure, rate)
+                print_result(name, round_, site.sizes.rounds, measure, rate)
                 if round_ >= 0:
                     samples.setdefault(measure.key, []).append(rate)
                     units[measure.key] = measure.unit
@@ -121,7 +136,7 @@ def run_group(name: str, group: Group, site: Site) -> tuple[list[Figure], list[C
     return figures, calibrations
 
 
-def tell(group: str, round_: int, rounds: int, measure: Measure, rate: float) -> None:
+def print_result(group: str, round_: int, rounds: int, measure: Measure, rate: float) -> None:
     count = "warm-up" if round_ < 0 else f"{round_ + 1}/{rounds}"
     key = measure.key
     line = f"{group:8} {count:>7}  {key.workload:26} {key.clients:2} x {key.subject:22} {rate:12,.0f} {measure.unit}/s"

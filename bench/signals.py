@@ -1,4 +1,4 @@
-"""The end of a run by Ctrl-C or another signal: everything is unwound, and nothing of it is left behind."""
+"""Signal handling that lets an interrupted run clean up its processes and files."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Final, NoReturn
 ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def unwind_when_told() -> None:
-    """Let these signals raise `SystemExit`, as often as somebody sends them."""
+def exit_on_signals() -> None:
+    """Make SIGINT, SIGTERM and SIGHUP raise `SystemExit` each time they arrive."""
     for number in ENDING:
         signal.signal(number, _end)
 
@@ -23,8 +23,8 @@ def _end(number: int, _: FrameType | None) -> NoReturn:
 
 
 @contextmanager
-def undisturbed() -> Iterator[None]:
-    """Keep these signals waiting: while something is cleaned up, or forked, where Python drops what they raise."""
+def signals_blocked() -> Iterator[None]:
+    """Block these signals during cleanup, and during fork, where Python discards exceptions from handlers."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
     try:
         yield
@@ -32,6 +32,6 @@ def undisturbed() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def hear_again() -> None:
-    """End `undisturbed` in a process that was forked within it."""
+def unblock_signals() -> None:
+    """Unblock the signals in a child that was forked inside `signals_blocked`."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING)

@@ -1,7 +1,7 @@
-"""Measure the masters at a million files: memory, stalls, checkpoint, restart, installation, large commands, reports.
+"""Measure a master with a million files: memory, stalls, checkpoints, restart, large commands and chunk reports.
 
-A stall is told in processor time of the thread that would be the loop, so that a busy machine does not blur it; what
-takes seconds is told in seconds. Run it alone all the same.
+The state is at the current feature level. Event loop stalls are measured in thread CPU time, so that other load does
+not distort them. Long operations are measured in wall time, so use an otherwise idle machine.
 Usage: python bench/state_scale.py [files] [files per directory]
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import multiprocessing
 import os
 import random
 import statistics
@@ -17,6 +18,7 @@ import tempfile
 import time
 from array import array
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -25,13 +27,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from msgspec import structs
 
+from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.log import configure
 from dfs.master.chunk_report import HandleColumn
 from dfs.master.daemon import settle_memory
 from dfs.master.healing.garbage import DeleteOrders, plan_garbage
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import ChangeReplicas, PutServer, ReplicaChange, encode_command
+from dfs.master.state.commands import ChangeReplicas, PutServer, RaiseLevel, ReplicaChange, encode_command
 from dfs.net.messages import (
     COMMIT_CHUNKS_MAX,
     LIST_LIMIT_MAX,
@@ -59,9 +62,10 @@ START_MS = 1_750_000_000_000
 SERVERS = 12
 NO_CALL = CallId(SessionId(b""), 0, 0)
 LENGTH_MAX = 64 * 1024 * 1024
-SUBTREE = 24_000  # files of the subtree that is copied: nearly the most that may be
+SUBTREE = 24_000  # files in the copied subtree, close to the limit for one command
 HEAD = CheckpointHead((b"\x01", 1, 1), (b"\x01", 2, 1))
-PAGE_SERVERS, PAGES = 4, 4  # of the measured report
+PAGE_SERVERS, PAGES = 4, 4  # servers, and pages per server, in the chunk report benchmark
+PER_DIRECTORY = 1_000
 
 
 def resident_bytes() -> int:
@@ -69,7 +73,7 @@ def resident_bytes() -> int:
     return int(fields[1]) * 4096
 
 
-def tell(what: str, figure: str, limit: str = "") -> None:
+def print_result(what: str, figure: str, limit: str = "") -> None:
     print(f"{what:58} {figure:>34}  {limit}", flush=True)
 
 
@@ -78,14 +82,14 @@ def ms(seconds: float) -> str:
 
 
 class Pauses:
-    """The pauses of the garbage collector, in seconds, by generation."""
+    """Records the longest garbage collector pause of each generation, in seconds."""
 
     def __init__(self) -> None:
         self.longest = [0.0, 0.0, 0.0]
         self._began_s = 0.0
-        gc.callbacks.append(self._heard)
+        gc.callbacks.append(self._on_gc)
 
-    def _heard(self, phase: str, info: dict[str, int]) -> None:
+    def _on_gc(self, phase: str, info: dict[str, int]) -> None:
         if phase == "start":
             self._began_s = time.thread_time()
         else:
@@ -97,7 +101,7 @@ class Pauses:
 
 
 class Load:
-    """A state and one client that fills it."""
+    """A master state at the current feature level, and one client session that fills it."""
 
     def __init__(self, server_count: int = SERVERS) -> None:
         self.rng = random.Random(1)
@@ -105,6 +109,8 @@ class Load:
         self.session = SessionId(self.rng.randbytes(16))
         self.servers = [ServerId(self.rng.randbytes(16)) for _ in range(server_count)]
         self.sequence = 0
+        self.state.apply(START_MS, RaiseLevel(LEVEL))
+        assert self.state.level == LEVEL, "the feature level was not raised"
         for number, server in enumerate(self.servers):
             self.state.apply(START_MS, PutServer(server, f"c{number}", f"10.0.0.{number}:7000", "r"))
 
@@ -114,7 +120,7 @@ class Load:
         return NewChunk(handle, length, self.rng.getrandbits(32), tuple(self.rng.sample(self.servers, 3)))
 
     def apply(self, make: Callable[[CallId], Message]) -> float:
-        """Apply one call as it stands in the log; return the seconds it took."""
+        """Decode and apply one log entry. Return the CPU time in seconds."""
         self.sequence += 1
         call = CallId(self.session, self.sequence, self.sequence)
         entry = encode_command(START_MS + self.sequence * 7, make(call))
@@ -140,7 +146,7 @@ class Load:
 
 
 def slowest(steps: Iterator[Any]) -> tuple[float, float]:
-    """Run through; return the seconds of the slowest step and of all."""
+    """Exhaust `steps`. Return the CPU time of the slowest step and the total wall time, in seconds."""
     longest_s, began_s = 0.0, time.perf_counter()
     while True:
         step_s = time.thread_time()
@@ -153,7 +159,22 @@ def slowest(steps: Iterator[Any]) -> tuple[float, float]:
 def measured(what: str, limit: str = "") -> Iterator[None]:
     began_s = time.thread_time()
     yield
-    tell(what, ms(time.thread_time() - began_s), limit)
+    print_result(what, ms(time.thread_time() - began_s), limit)
+
+
+def memory_per_file(files: int) -> float:
+    """Return a master's resident bytes per single-chunk file, measured in a fresh interpreter."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(_memory_per_file, files).result()
+
+
+def _memory_per_file(files: int) -> float:
+    settle_memory()
+    load = Load()
+    before = resident_bytes()
+    load.fill(files, PER_DIRECTORY)
+    gc.collect()
+    return (resident_bytes() - before) / files
 
 
 def measure_memory(files: int, per_directory: int) -> Load:
@@ -162,18 +183,20 @@ def measure_memory(files: int, per_directory: int) -> Load:
     before = resident_bytes()
     spent = load.fill(files, per_directory)
     gc.collect()
-    tell(f"resident, {files} files with one chunk", f"{(resident_bytes() - before) / files:.0f} B per file", "400")
+    print_result(
+        f"resident, {files} files with one chunk", f"{(resident_bytes() - before) / files:.0f} B per file", "400"
+    )
     last = spent[-100_000:]
-    tell("one commit, decoded and applied, at the end", f"{statistics.median(last) * 1e6:.1f} us (median)")
-    tell("slowest commit of all", ms(max(spent)), "100 ms")
-    tell("garbage collector, longest pause by generation", str(pauses), "50 ms")
+    print_result("one commit, decoded and applied, at the end", f"{statistics.median(last) * 1e6:.1f} us (median)")
+    print_result("slowest commit of all", ms(max(spent)), "100 ms")
+    print_result("garbage collector, longest pause by generation", str(pauses), "50 ms")
     with measured("full garbage collection", "50 ms"):
         gc.collect()
     return load
 
 
 def measure_inline(size: int) -> None:
-    """Fill the state with small chunks whose bytes it keeps, as many as it takes."""
+    """Measure memory after filling the state with inline chunks up to their quota."""
     load, count = Load(), 0
     gc.collect()
     before = resident_bytes()
@@ -185,12 +208,14 @@ def measure_inline(size: int) -> None:
         count += 1
     gc.collect()
     grown = (resident_bytes() - before) / 2**20
-    tell(f"resident, {count} inline files of {size} B", f"{grown:.0f} MiB", f"{64 + count * 400 / 2**20:.0f} MiB")
+    print_result(
+        f"resident, {count} inline files of {size} B", f"{grown:.0f} MiB", f"{64 + count * 400 / 2**20:.0f} MiB"
+    )
 
 
-def measure_checkpoint(load: Load, folder: CheckpointFolder) -> Path:
-    """Write as a master does, in a forked child, while commands go on."""
-    writer = CheckpointWriter(folder)
+def measure_checkpoint(load: Load, directory: CheckpointFolder) -> Path:
+    """Write a checkpoint in a forked child, as a master does, while applying commands."""
+    writer = CheckpointWriter(directory)
     gc.freeze()
     began_s = time.perf_counter()
     with measured("checkpoint: stall by the fork", "50 ms"):
@@ -202,10 +227,10 @@ def measure_checkpoint(load: Load, folder: CheckpointFolder) -> Path:
     spent_s = time.perf_counter() - began_s
     if not done:
         raise SystemExit("the checkpoint failed")
-    path = folder.path(HEAD.index)
-    tell("checkpoint: written after", f"{spent_s:.1f} s, {path.stat().st_size / 1e6:.0f} MB")
-    tell("checkpoint: slowest commit meanwhile", ms(longest_s), "50 ms")
-    tell("checkpoint: commits meanwhile", f"{count / spent_s:,.0f} per second")
+    path = directory.path(HEAD.index)
+    print_result("checkpoint: written after", f"{spent_s:.1f} s, {path.stat().st_size / 1e6:.0f} MB")
+    print_result("checkpoint: slowest commit meanwhile", ms(longest_s), "50 ms")
+    print_result("checkpoint: commits meanwhile", f"{count / spent_s:,.0f} per second")
     return path
 
 
@@ -217,32 +242,32 @@ def measure_restart(path: Path) -> MasterState:
     state.load(read_pieces(path))
     settle_memory()
     spent_s = time.perf_counter() - began_s
-    tell("restart from the checkpoint", f"{spent_s:.1f} s", "15 s")
+    print_result("restart from the checkpoint", f"{spent_s:.1f} s", "15 s")
     grown = resident_bytes() - before
-    tell("resident after it", f"{grown / state.space(None).file_count:.0f} B per file", "400")
+    print_result("resident after it", f"{grown / state.space(None).file_count:.0f} B per file", "400")
     return state
 
 
 def measure_installation(path: Path, follower: MasterState) -> None:
-    """Load beside a state of the same size, exchange, and clear the old one away."""
+    """Load a checkpoint alongside a state of the same size, swap the two and free the old one."""
     installation = Installation(path, follower).loading
     longest_s, spent_s = slowest(iter(installation.step, True))
-    tell("installation on a follower: slowest step", ms(longest_s), "50 ms")
-    tell("installation on a follower: all steps", f"{spent_s:.1f} s")
+    print_result("installation on a follower: slowest step", ms(longest_s), "50 ms")
+    print_result("installation on a follower: all steps", f"{spent_s:.1f} s")
     with measured("installation on a follower: the exchange", "50 ms"):
         installation.install()
     longest_s, spent_s = slowest(iter(installation.step, True))
-    tell("installation on a follower: old state, slowest step", ms(longest_s), "50 ms")
+    print_result("installation on a follower: old state, slowest step", ms(longest_s), "50 ms")
 
 
 def measure_commands(load: Load) -> None:
-    """The largest commands that there may be, on top of all files."""
+    """Measure the largest permitted commands on the full state."""
     chunks = tuple(load.chunk(1000) for _ in range(COMMIT_CHUNKS_MAX))
     extents = tuple(NewExtent(number, 0, 1000) for number in range(COMMIT_CHUNKS_MAX))
 
     def run(what: str, make: Callable[[CallId], Message]) -> None:
         gc.collect()
-        tell(what, ms(load.apply(make)), "100 ms")
+        print_result(what, ms(load.apply(make)), "100 ms")
 
     run(f"commit of {COMMIT_CHUNKS_MAX} chunks", lambda call: CommitFile(call, "/big", chunks, extents, 3))
     run("cp of that file", lambda call: Copy(call, "/big", "/big-copy"))
@@ -252,16 +277,16 @@ def measure_commands(load: Load) -> None:
         load.store(f"/subtree/{number:05d}")
     run(f"cp -r of {SUBTREE} files", lambda call: Copy(call, "/subtree", "/subtree-copy", recursive=True))
     run("setrep -R of them", lambda call: SetReplication(call, "/subtree-copy", 2, recursive=True))
-    run("rm -r of a million files", lambda call: Delete(call, "/data", recursive=True, skip_trash=True))
+    run("rm -r of all files", lambda call: Delete(call, "/data", recursive=True, skip_trash=True))
     longest_s, count = 0.0, 0
     while load.state.next_trash_expiry_ms() is not None:
         longest_s = max(longest_s, load.apply(lambda call, n=count: MakeDirectory(call, f"/x-{n}")))  # type: ignore[misc]
         count += 1
-    tell(f"releasing them, slowest of {count} commands", ms(longest_s), "50 ms")
+    print_result(f"releasing them, slowest of {count} commands", ms(longest_s), "50 ms")
 
 
 def measure_walks(load: Load) -> None:
-    """What the leader's duties walk through."""
+    """Measure the scans of the leader's background tasks."""
     state, server = load.state, load.servers[0]
     column = HandleColumn()
     column.extend(sorted(handle for handles in state.chunks.handles_on(server) for handle in handles))
@@ -271,9 +296,9 @@ def measure_walks(load: Load) -> None:
             yield sum(handle not in column for handle in handles)
 
     longest_s, spent_s = slowest(compare())
-    tell("comparing a full report with the map, slowest piece", ms(longest_s), "50 ms")
-    tell("comparing a full report with the map, all", ms(spent_s))
-    with measured("space, everybody alive", "50 ms"):
+    print_result("comparing a full report with the map, slowest piece", ms(longest_s), "50 ms")
+    print_result("comparing a full report with the map, all", ms(spent_s))
+    with measured("space, all servers alive", "50 ms"):
         state.space(set(load.servers))
     with measured("list, a full page", "50 ms"):
         state.list_directory("/data/set-00000", "", LIST_LIMIT_MAX)
@@ -292,20 +317,23 @@ def measure_garbage(load: Load) -> None:
 
 
 def measure_replica_sets(files: int) -> None:
-    """A hundred servers: nearly every chunk has a set of its own."""
+    """Measure with 100 servers, where nearly every chunk has a distinct replica set."""
     load = Load(100)
     gc.collect()
     before = resident_bytes()
     load.fill(files, 1000)
     gc.collect()
-    tell(f"resident, 100 servers, {files} files", f"{(resident_bytes() - before) / files:.0f} B per file", "600")
+    print_result(
+        f"resident, 100 servers, {files} files", f"{(resident_bytes() - before) / files:.0f} B per file", "600"
+    )
     with measured("space, 100 servers, one of them dead", "50 ms"):
         load.state.space(set(load.servers[1:]))
 
 
 async def measure_reports() -> None:
-    """Full reports of `PAGE_SERVERS` servers that hold the same chunks, some of them news to the map."""
+    """Measure full chunk reports from servers with the same chunks, including replicas unknown to the chunk map."""
     trio = await MasterTrio(["m1"]).start()
+    await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
     servers = [PretendServer(trio, number) for number in range(1, PAGE_SERVERS + 1)]
     for server in servers:
         await server.register()
@@ -322,43 +350,43 @@ async def measure_reports() -> None:
     handles = sorted(handle for handle, _ in state.chunks.chunks())
     for server in servers:
         server.replicas = {handle: ReplicaReport(handle, 100, 7) for handle in handles}
-    news = servers[-1]
+    unknown = servers[-1]
     for start in range(0, count, 5 * 1000):
         lost = tuple(ReplicaChange(handle, False) for handle in handles[start : start + 5 * 1000 : 5])
-        state.apply(now_ms, ChangeReplicas(news.server_id, lost))
-    for server, what in ((servers[0], "all known"), (news, "a fifth of it news, which is then applied")):
+        state.apply(now_ms, ChangeReplicas(unknown.server_id, lost))
+    for server, what in ((servers[0], "all known"), (unknown, "a fifth unknown")):
         pages = server.pages(REPORT_PAGE_MAX)
         began_s = time.thread_time()
         for page in pages:
             await trio.ask(page)
         per_page_s = (time.thread_time() - began_s) / len(pages)
-        tell(f"report page of {REPORT_PAGE_MAX} replicas, {what}", ms(per_page_s), "20 ms")
+        print_result(f"report page of {REPORT_PAGE_MAX} replicas, {what}", ms(per_page_s), "20 ms")
 
 
-def measure_state(files: int, per_directory: int, folder: Path) -> None:
+def measure_state(files: int, per_directory: int, directory: Path) -> None:
     load = measure_memory(files, per_directory)
     measure_walks(load)
-    measure_checkpoint(load, CheckpointFolder(folder, fsync=True))
+    measure_checkpoint(load, CheckpointFolder(directory, fsync=True))
     measure_commands(load)
     measure_garbage(load)
 
 
-def measure_loading(folder: Path) -> None:
-    path = CheckpointFolder(folder, fsync=True).path(HEAD.index)
+def measure_loading(directory: Path) -> None:
+    path = CheckpointFolder(directory, fsync=True).path(HEAD.index)
     measure_installation(path, measure_restart(path))
 
 
 def main() -> None:
-    """Run each part in a process of its own: memory that one has freed would hide what the next one takes."""
+    """Run each part in its own process, because memory freed by one part would hide the next part's growth."""
     arguments = [int(argument) for argument in sys.argv[1:3]]
-    files, per_directory = (*arguments, *(1_000_000, 1_000)[len(arguments) :])
-    tell("", "measured", "goal")
+    files, per_directory = (*arguments, *(1_000_000, PER_DIRECTORY)[len(arguments) :])
+    print_result("", "measured", "goal")
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name) / "checkpoints"
+        directory = Path(name) / "checkpoints"
         parts: tuple[Callable[[], object], ...] = (
             lambda: asyncio.run(measure_reports()),
-            lambda: measure_state(files, per_directory, folder),
-            lambda: measure_loading(folder),
+            lambda: measure_state(files, per_directory, directory),
+            lambda: measure_loading(directory),
             lambda: measure_replica_sets(files // 5),
             lambda: measure_inline(4096),
             lambda: measure_inline(100),

@@ -1,4 +1,4 @@
-"""File systems by their calls: a cluster, or any folder (the local disk, a peer's mount), for the same work on all."""
+"""A common interface to the dfs client library and to any directory, so that one workload runs on both."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from bench.aims import BESIDE, DFS
+from bench.aims import COLOCATED, DFS
 from bench.network import Network
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import MIB
@@ -24,7 +24,7 @@ ReadAt = Callable[[int, int], int]  # (offset, size) -> bytes read
 
 
 class Target(Protocol):
-    """What is measured: a file system, by its calls. Paths are absolute."""
+    """The operations of a file system under test. Paths are absolute."""
 
     def put(self, path: str, data: bytes) -> None: ...
 
@@ -52,13 +52,13 @@ class Target(Protocol):
 
     def opened(self, path: str) -> ReadAt: ...
 
-    def forget(self, path: str) -> None: ...
+    def evict(self, path: str) -> None: ...
 
     def drain(self) -> None: ...
 
 
 class DfsTarget:
-    """A client of the cluster."""
+    """The cluster, accessed through the client library."""
 
     def __init__(self, client: DfsClient) -> None:
         self.client = client
@@ -70,7 +70,7 @@ class DfsTarget:
         self.client.put(source, path)
 
     def sync(self, path: str) -> None:
-        """Nothing is left to do: a put is durable when it returns."""
+        """Do nothing: a put is durable when it returns."""
 
     def get(self, path: str) -> int:
         return sum(map(len, self.client.read(path)))
@@ -103,27 +103,27 @@ class DfsTarget:
         file = self.client.open(path)
         return lambda offset, size: len(file.read_at(offset, size))
 
-    def forget(self, path: str) -> None:
-        """Nothing is cached."""
+    def evict(self, path: str) -> None:
+        """Do nothing: the client library does not cache file data."""
 
     def drain(self) -> None:
-        """Wait until deleted chunks have left the disks."""
+        """Wait until deleted chunks have been removed from the disks."""
         wait_until(
             lambda: self.client.cluster_status().space.garbage_count == 0, DRAIN_WAIT_S, "all garbage is collected"
         )
 
 
-class FolderTarget:
-    """A folder of this machine: its disk, or a mounted peer. Small files are synced, as dfs syncs them, or not."""
+class DirectoryTarget:
+    """A directory on the local disk or on a mount. With `is_synced`, `put` calls fsync to match dfs's durability."""
 
     def __init__(self, root: Path, *, is_synced: bool = True) -> None:
         self._root, self._is_synced = root, is_synced
 
-    def _place(self, path: str) -> str:
+    def _resolve(self, path: str) -> str:
         return f"{self._root}{path}"
 
     def put(self, path: str, data: bytes) -> None:
-        fd = os.open(self._place(path), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        fd = os.open(self._resolve(path), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
             os.write(fd, data)
             if self._is_synced:
@@ -132,90 +132,90 @@ class FolderTarget:
             os.close(fd)
 
     def put_file(self, source: Path, path: str) -> None:
-        copy(source, Path(self._place(path)))
+        copy(source, Path(self._resolve(path)))
 
     def sync(self, path: str) -> None:
-        sync_file(Path(self._place(path)))
+        sync_file(Path(self._resolve(path)))
 
     def get(self, path: str) -> int:
         size, buffer = 0, bytearray(MIB)
-        with open(self._place(path), "rb", buffering=0) as file:  # noqa: PTH123 - a Path each would be measured, too
+        with open(self._resolve(path), "rb", buffering=0) as file:  # noqa: PTH123 - Path would add overhead
             while count := file.readinto(buffer):
                 size += count
         return size
 
     def get_file(self, path: str, target: Path) -> None:
-        copy(Path(self._place(path)), target)
+        copy(Path(self._resolve(path)), target)
 
     def mkdir(self, path: str) -> None:
-        os.mkdir(self._place(path))  # noqa: PTH102
+        os.mkdir(self._resolve(path))  # noqa: PTH102
 
     def touch(self, path: str) -> None:
-        os.close(os.open(self._place(path), os.O_WRONLY | os.O_CREAT, 0o600))
+        os.close(os.open(self._resolve(path), os.O_WRONLY | os.O_CREAT, 0o600))
 
     def stat(self, path: str) -> None:
-        os.stat(self._place(path))  # noqa: PTH116
+        os.stat(self._resolve(path))  # noqa: PTH116
 
     def rename(self, source: str, target: str) -> None:
-        os.rename(self._place(source), self._place(target))  # noqa: PTH104
+        os.rename(self._resolve(source), self._resolve(target))  # noqa: PTH104
 
     def count(self, path: str) -> int:
-        return len([entry.stat() for entry in os.scandir(self._place(path))])
+        return len([entry.stat() for entry in os.scandir(self._resolve(path))])
 
     def remove(self, path: str) -> None:
-        os.unlink(self._place(path))  # noqa: PTH108
+        os.unlink(self._resolve(path))  # noqa: PTH108
 
     def remove_tree(self, path: str) -> None:
-        subprocess.run(["rm", "-rf", self._place(path)], check=True)
+        subprocess.run(["rm", "-rf", self._resolve(path)], check=True)
 
     def opened(self, path: str) -> ReadAt:
-        fd = os.open(self._place(path), os.O_RDONLY)
+        fd = os.open(self._resolve(path), os.O_RDONLY)
         return lambda offset, size: len(os.pread(fd, size, offset))
 
-    def forget(self, path: str) -> None:
-        """Let the kernel drop what it has cached of a file, so that a mount has to fetch it."""
-        fd = os.open(self._place(path), os.O_RDONLY)
+    def evict(self, path: str) -> None:
+        """Evict a file from the page cache, so that a mount has to fetch it again."""
+        fd = os.open(self._resolve(path), os.O_RDONLY)
         try:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         finally:
             os.close(fd)
 
     def drain(self) -> None:
-        """Nothing waits: what was removed is gone."""
+        """Do nothing: deletion is immediate."""
 
 
 @dataclass(frozen=True, slots=True)
-class Where:
-    """A target as another process can make it: a cluster, or a folder; and the network that the process has to be in.
+class Endpoint:
+    """What a client process needs to open a target: a cluster or a directory, and the network namespace to enter.
 
-    Calls to a mounted peer go through the mount's own process: its network is the one in which somebody mounted it.
+    The namespace does not matter for a mount, whose traffic comes from the mount's own daemon.
     """
 
     subject: str
     access: ClusterAccess | None = None
     root: Path | None = None
     namespace: str = ""
-    is_synced: bool = True  # small files that are put into a folder
+    is_synced: bool = True  # whether small files written to a directory are fsynced
 
     @contextmanager
     def opened(self) -> Iterator[Target]:
         if self.access is None:
-            assert self.root is not None, "neither a cluster nor a folder"
-            yield FolderTarget(self.root, is_synced=self.is_synced)
+            assert self.root is not None, "neither a cluster nor a directory"
+            yield DirectoryTarget(self.root, is_synced=self.is_synced)
             return
         with DfsClient(self.access, timeout_s=TIMEOUT_S) as client:
-            client.stat("/")  # connected: no mount connects when it is used
+            client.stat("/")  # connect before the timing starts; a mount is already connected too
             yield DfsTarget(client)
 
 
-def clients_of(access: ClusterAccess, network: Network) -> list[Where]:
-    """Return the clients of a cluster: those on another machine first, if there is one, then those on the servers'."""
-    beside = Where(BESIDE, access, namespace=network.servers)
-    return [Where(DFS, access, namespace=network.clients), beside] if network.clients else [beside]
+def clients_of(access: ClusterAccess, network: Network) -> list[Endpoint]:
+    """Return the remote client, if network namespaces are available, followed by the client on the servers' host."""
+    beside = Endpoint(COLOCATED, access, namespace=network.servers)
+    return [Endpoint(DFS, access, namespace=network.clients), beside] if network.clients else [beside]
 
 
 def copy(source: Path, target: Path) -> None:
-    """Copy as a person would; no block is shared."""
+    """Copy a file with `cp`, without reflinks."""
     subprocess.run(["cp", "--reflink=never", str(source), str(target)], check=True)
 
 

@@ -1,4 +1,4 @@
-"""The benchmarks run from end to end, at sizes that prove nothing about speed: they shall not rot."""
+"""End-to-end smoke tests of the benchmarks, at sizes too small to say anything about speed."""
 
 from __future__ import annotations
 
@@ -12,21 +12,23 @@ from pathlib import Path
 
 import pytest
 
+from bench import page
 from bench.aims import AIMS, MOUNTED
-from bench.crowd import ONCE, Effort, Step, run_crowd
+from bench.clients import ONCE, Limit, Step, run_clients
+from bench.everyday import runnable_jobs
 from bench.figures import Report
 from bench.groups import cluster_in
 from bench.mount import is_mountable
-from bench.network import is_permitted, laid_out
+from bench.network import is_permitted, network_namespaces
 from bench.rounds import TINY
-from bench.targets import Where, clients_of
+from bench.targets import Endpoint, clients_of
 from dfs.config import MIB
 from dfs.errors import DfsError
 
 ROOT = Path(__file__).parent.parent.parent
-ELSEWHERE = {"dfs"} if is_permitted() else set()
-DFS = {*ELSEWHERE, "dfs, same machine"}
-SUBJECTS = {  # what each workload must have been done on
+REMOTE = {"dfs"} if is_permitted() else set()
+DFS = {*REMOTE, "dfs, same machine"}
+SUBJECTS = {  # the expected subjects of each workload
     "put, unsynced": {*DFS, "cp", "3x cp", "peer"},
     "put, fsynced": {*DFS, "cp + fsync", "3x cp + fsync", "peer"},
     "get to a file": {*DFS, "cp", "peer"},
@@ -36,7 +38,7 @@ SUBJECTS = {  # what each workload must have been done on
     "sync of unchanged 4 KiB files": {*DFS, "dfs command", "find -newer"},
     "put(dir) of 4 KiB files": {*DFS, "one by one"},
     "parquet, 3 of 40 columns": {*DFS, "local"},
-    "read by open, processor time": {*DFS, "raw socket, verified"},
+    "read by open, CPU time": {*DFS, "raw socket, verified"},
     "create 4 KiB": {*DFS, "local", "peer"},
     "rename": {*DFS, "local", "peer"},
     "4 KiB at random": {*DFS, "local", "peer"},
@@ -44,8 +46,8 @@ SUBJECTS = {  # what each workload must have been done on
 }
 
 
-@pytest.mark.timeout(400)  # half a minute on a quiet machine, and many processes one after the other on a busy one
-def test_every_workload_is_measured_beside_everything_it_is_compared_with(tmp_path: Path) -> None:
+@pytest.mark.timeout(400)  # 30 s on a quiet machine, much longer on a busy one
+def test_every_workload_is_measured_with_its_baselines(tmp_path: Path) -> None:
     peer, json = tmp_path / "peer", tmp_path / "bench.json"
     peer.mkdir()
     with started(tmp_path, "--against", str(peer), "--json", str(json)) as run:
@@ -60,42 +62,63 @@ def test_every_workload_is_measured_beside_everything_it_is_compared_with(tmp_pa
     for workload, subjects in SUBJECTS.items():
         assert found[workload] == subjects
         assert workload in out
-    listings = {"list 1,000 entries", f"{MOUNTED}list 1,000 entries"}  # a tiny one is shorter
+    listings = {"list 1,000 entries", f"{MOUNTED}list 1,000 entries"}  # the tiny preset lists fewer entries
     unmeasured = {aim.workload for aim in AIMS} - set(found) - listings
     if not is_mountable():
         unmeasured = {workload for workload in unmeasured if not workload.startswith(MOUNTED)}
-    assert not unmeasured, "aims that no measure can meet"
+    assert not unmeasured, "aims without a measurement"
     calibrated = {calibration.group for calibration in report.calibrations}
-    skipped = set() if is_mountable() else {"mount"}  # calibrated, but without figures
+    skipped = set() if is_mountable() else {"mount", "everyday"}  # calibrated, but without results
     assert calibrated - skipped == {figure.group for figure in report.figures}
-    assert list(peer.iterdir()) == [], "the peer's directory was not left as it was"
+    assert list(peer.iterdir()) == [], "files were left in the peer's directory"
     assert left_behind(tmp_path, error) == []
 
 
 @pytest.mark.timeout(300)
-def test_two_checkouts_are_measured_in_turns(tmp_path: Path) -> None:
+def test_page_has_every_row_and_can_be_rendered_again_from_the_json(tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib")
+    peer, json, path = tmp_path / "peer", tmp_path / "bench.json", tmp_path / "performance.md"
+    peer.mkdir()
+    with started(tmp_path, "--rounds", "2", "--against", str(peer), "--json", str(json), "--page", str(path)) as run:
+        _, error = run.communicate(timeout=280)
+    assert run.returncode == 0, error
+    report, text = Report.load(json), path.read_text(encoding="utf-8")
+    assert len(page.results(report, page.library_rows(report.options))) == 7
+    compared = [result for result in page.results(report, page.mount_rows(report.options)) if result.ratios]
+    assert len(compared) == (len(runnable_jobs()) if is_mountable() else 0)
+    assert report.memory_per_file > 0
+    assert str(tmp_path) not in text
+    path.unlink()
+    page.main([str(json), str(path)])
+    assert path.read_text(encoding="utf-8") == text
+    assert list(peer.iterdir()) == []
+    assert left_behind(tmp_path, error) == []
+
+
+@pytest.mark.timeout(300)
+def test_paired_run_alternates_between_checkouts(tmp_path: Path) -> None:
     json = tmp_path / "pair.json"
     with started(tmp_path, "--only", "append", "--rounds", "2", "--pair", str(ROOT), "--json", str(json)) as run:
         out, error = run.communicate(timeout=280)
     assert run.returncode == 0, error
     turns = [line.split()[0] for line in error.splitlines() if " append " in line]
-    assert turns[:4] == ["this", "other", "other", "this"], "nobody is always the first"
+    assert turns[:4] == ["this", "other", "other", "this"], "the sides must alternate in going first"
     assert turns.count("this") == turns.count("other")
     for path in (json, tmp_path / "pair-other.json"):
-        assert {figure.key.subject for figure in Report.load(path).figures} == (ELSEWHERE or DFS)
+        assert {figure.key.subject for figure in Report.load(path).figures} == (REMOTE or DFS)
     assert "append 4 KiB" in out
     assert left_behind(tmp_path, error) == []
 
 
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("options", [(), ("--pair", str(ROOT))], ids=["alone", "pair"])
-def test_whoever_interrupts_a_run_finds_nothing_of_it_left(tmp_path: Path, options: Sequence[str]) -> None:
+def test_interrupted_run_cleans_up(tmp_path: Path, options: Sequence[str]) -> None:
     with started(tmp_path, "--only", "append", *options) as run:
         assert run.stderr is not None
         error = ""
         while " append " not in f" {error.splitlines()[-1] if error else ''}":
             line = run.stderr.readline()
-            assert line, f"it ended by itself: {error}"
+            assert line, f"the run exited before the interrupt: {error}"
             error += line
         os.killpg(run.pid, signal.SIGINT)  # as Ctrl-C does
         _, rest = run.communicate(timeout=150)
@@ -103,37 +126,37 @@ def test_whoever_interrupts_a_run_finds_nothing_of_it_left(tmp_path: Path, optio
     assert left_behind(tmp_path, error) == []
 
 
-@pytest.mark.skipif(not ELSEWHERE, reason="network namespaces need root and iproute2")
+@pytest.mark.skipif(not REMOTE, reason="network namespaces need root and iproute2")
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_a_client_on_another_machine_is_handed_no_open_file(tmp_path: Path) -> None:
-    """A chunk server gives its open files to clients of its machine: they would read what no other client can."""
+def test_remote_client_does_not_use_short_circuit_reads(tmp_path: Path) -> None:
+    """Remote clients must not use short-circuit reads, or their results would not represent a real network."""
 
-    def held_by(where: Where) -> list[str]:
-        """Return the files of the cluster that a client has open when it has stored and read one."""
-        path, told = f"/{where.namespace}", tmp_path / "held"
+    def held_by(endpoint: Endpoint) -> list[str]:
+        """Return the replica files that a client has open after it writes and reads a file."""
+        path, reported = f"/{endpoint.namespace}", tmp_path / "held"
 
         @contextmanager
         def job(_: int) -> Iterator[Step]:
-            with where.opened() as target:
+            with endpoint.opened() as target:
                 target.put(path, os.urandom(2 * MIB))
                 yield lambda _: target.get(path)
                 held = [os.path.realpath(path) for path in Path("/proc/self/fd").iterdir()]
-                told.write_text("\n".join(path for path in held if "/disk1/" in path))
+                reported.write_text("\n".join(path for path in held if "/disk1/" in path))
 
-        run_crowd(1, job, ONCE, where.namespace)
-        return told.read_text().splitlines()
+        run_clients(1, job, ONCE, endpoint.namespace)
+        return reported.read_text().splitlines()
 
-    with laid_out() as network, cluster_in(tmp_path, network) as cluster:
-        elsewhere, beside = clients_of(cluster.access, network)
-        assert held_by(elsewhere) == []
-        assert held_by(beside) != [], "so the first line proves nothing"
+    with network_namespaces() as network, cluster_in(tmp_path, network) as cluster:
+        remote, beside = clients_of(cluster.access, network)
+        assert held_by(remote) == []
+        assert held_by(beside) != [], "control: a local client does hold replica files"
 
 
 @contextmanager
-def started(folder: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
-    """Start the benchmarks at their tiny size, in a session of their own and with `folder` for all their files."""
+def started(directory: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
+    """Start the benchmarks with the tiny preset, in a new session, with `directory` as TMPDIR."""
     command = [sys.executable, "-m", "bench", "--preset", "tiny", *options]
-    environ = {**os.environ, "TMPDIR": str(folder)}
+    environ = {**os.environ, "TMPDIR": str(directory)}
     pipe = subprocess.PIPE
     with subprocess.Popen(
         command, cwd=ROOT, stdout=pipe, stderr=pipe, text=True, env=environ, start_new_session=True
@@ -144,11 +167,11 @@ def started(folder: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
             run.terminate()
 
 
-def left_behind(folder: Path, error: str) -> list[str]:
-    """Return the namespaces and folders that a run has left, by what it said at its start."""
+def left_behind(directory: Path, error: str) -> list[str]:
+    """Return the network namespaces and directories that a run left behind. `error` is the run's stderr."""
     spaces = [Path("/run/netns") / line.split()[-1] for line in error.splitlines() if "network namespace " in line]
-    assert len(spaces) == len(ELSEWHERE)
-    return [str(path) for path in (*spaces, *folder.glob("dfs-*")) if path.exists()]
+    assert len(spaces) == len(REMOTE)
+    return [str(path) for path in (*spaces, *directory.glob("dfs-*")) if path.exists()]
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
@@ -164,17 +187,17 @@ def test_a_client_that_fails_or_dies_ends_the_measurement_with_its_reason() -> N
         yield lambda _: os._exit(9) if number == 1 else None
 
     with pytest.raises(DfsError, match="client 1: OSError: the disk is gone"):
-        run_crowd(3, failing, Effort(seconds=0.01))
-    with pytest.raises(DfsError, match="died without a word"):
-        run_crowd(3, dying, Effort(seconds=0.01))
+        run_clients(3, failing, Limit(seconds=0.01))
+    with pytest.raises(DfsError, match="died without a result"):
+        run_clients(3, dying, Limit(seconds=0.01))
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_clients_of_a_crowd_work_at_the_same_time_and_stop_at_their_count() -> None:
+def test_clients_stop_at_their_iteration_count() -> None:
     @contextmanager
     def job(_: int) -> Iterator[Step]:
         yield lambda _: None
 
-    done = run_crowd(3, job, Effort(seconds=60, count=50))
+    done = run_clients(3, job, Limit(seconds=60, count=50))
     assert [each.count for each in done] == [50, 50, 50]
     assert all(each.began_s <= each.ended_s for each in done)

@@ -1,4 +1,4 @@
-"""The statistics, the verdict on noise, the judgement of aims, the table and the JSON of the benchmarks."""
+"""Benchmark statistics, noise detection, target evaluation, the results table and the JSON format."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 from rich.console import Console
 
 from bench import pair
-from bench.aims import AIMS, Aim, judge, outcomes
+from bench.aims import AIMS, Aim, evaluate, outcomes
 from bench.figures import SCHEMA, Calibration, Figure, Key, Machine, Option, Report, quartiles
 from bench.machine import Ticks, file_system, verdict
-from bench.table import HEADINGS, markdown, noise_lines, rows, show, summary
+from bench.table import HEADINGS, noise_lines, rows, show, summary
 
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
 QUIET = Calibration("calls", 0.010, 0.001, 0.05, 0.0, 0.3)
@@ -39,7 +39,7 @@ def test_quartiles_interpolate_between_the_samples() -> None:
         quartiles(())
 
 
-def test_one_outlier_moves_neither_the_median_nor_much_of_the_spread() -> None:
+def test_median_and_spread_tolerate_one_outlier() -> None:
     steady = figure("stat", "dfs", 100, 101, 99, 100, 5)
     assert steady.median == 100
     assert not steady.is_scattered
@@ -62,27 +62,27 @@ def test_a_quiet_machine_is_not_called_noisy() -> None:
         ({"stolen": 0.2}, "hypervisor took 20%"),
     ],
 )
-def test_each_sign_of_noise_is_told_by_itself(change: dict[str, float], word: str) -> None:
+def test_each_noise_signal_is_reported_separately(change: dict[str, float], word: str) -> None:
     found = verdict([QUIET, QUIET, msgspec.structs.replace(QUIET, **change)])
     assert word in found
     assert ";" not in found
 
 
-def test_a_neighbour_that_stays_is_noise_and_one_that_passes_by_is_not() -> None:
+def test_sustained_cpu_load_is_noise_but_a_spike_is_not() -> None:
     busy = msgspec.structs.replace(QUIET, others=0.8)
-    assert "others used 0.8 processors" in verdict([QUIET, busy, busy])
+    assert "other processes used 0.8 CPUs" in verdict([QUIET, busy, busy])
     assert verdict([QUIET, busy, QUIET]) == ""
 
 
-def test_no_look_at_the_machine_proves_no_quiet() -> None:
+def test_unprobed_machine_is_not_quiet() -> None:
     assert verdict([]) != ""
 
 
-def test_processor_time_is_read_from_the_kernels_table() -> None:
+def test_cpu_time_is_parsed_from_proc_stat() -> None:
     ticks = Ticks.now("cpu  100 20 30 1000 50 6 4 90 0 0\ncpu0 1 2 3")
     assert ticks.total_s == pytest.approx(13.0)
     assert ticks.stolen_s == pytest.approx(0.9)
-    assert ticks.busy_s == pytest.approx(1.6)  # neither idle nor waiting nor stolen
+    assert ticks.busy_s == pytest.approx(1.6)  # excludes idle, iowait and steal
 
 
 def test_the_innermost_mount_names_the_file_system(tmp_path: Path) -> None:
@@ -96,35 +96,35 @@ def test_the_innermost_mount_names_the_file_system(tmp_path: Path) -> None:
 # --- aims -------------------------------------------------------------------------------------------------
 
 
-def test_a_rate_is_judged_by_the_median() -> None:
-    outcome = judge(Aim("mkdir", 1_000, 8), report(figure("mkdir", "dfs", 900, 1_100, 5_000, clients=8)))
+def test_rate_target_uses_the_median() -> None:
+    outcome = evaluate(Aim("mkdir", 1_000, 8), report(figure("mkdir", "dfs", 900, 1_100, 5_000, clients=8)))
     assert outcome is not None
     assert outcome.is_met
     assert outcome.share == pytest.approx(1.1)
 
 
-def test_a_ratio_needs_what_it_is_compared_with() -> None:
+def test_ratio_target_needs_its_baseline() -> None:
     aim, own = Aim("put, fsynced", 0.8, against="3x cp + fsync"), figure("put, fsynced", "dfs", 300)
-    assert judge(aim, report(own)) is None
-    outcome = judge(aim, report(own, figure("put, fsynced", "3x cp + fsync", 400, noisy="storm")))
+    assert evaluate(aim, report(own)) is None
+    outcome = evaluate(aim, report(own, figure("put, fsynced", "3x cp + fsync", 400, noisy="storm")))
     assert outcome is not None
     assert outcome.reached == pytest.approx(0.75)
     assert not outcome.is_met
     assert outcome.noisy == "storm"
 
 
-def test_a_figure_of_other_clients_is_no_outcome_of_the_aim() -> None:
+def test_target_ignores_other_client_counts() -> None:
     assert outcomes(report(figure("mkdir", "dfs", 9_000, clients=2))) == []
 
 
-def test_no_aim_stands_in_the_table_twice() -> None:
+def test_targets_are_unique() -> None:
     assert len({(aim.workload, aim.clients, aim.against) for aim in AIMS}) == len(AIMS)
 
 
 # --- table ------------------------------------------------------------------------------------------------
 
 
-def test_rows_stand_beside_what_they_are_compared_with() -> None:
+def test_rows_are_grouped_with_their_baselines() -> None:
     found = rows(
         report(
             figure("get to a file", "cp", 1_000),
@@ -146,11 +146,11 @@ def test_rows_stand_beside_what_they_are_compared_with() -> None:
     assert mkdir.verdict == "50% of it"
 
 
-def test_what_is_noisy_or_scattered_is_marked() -> None:
+def test_noisy_or_scattered_results_are_marked() -> None:
     quiet, noisy, scattered = rows(
         report(
             figure("mkdir", "dfs", 1_300),
-            figure("touch", "dfs", 1_300, noisy="others used 2.0 processors"),
+            figure("touch", "dfs", 1_300, noisy="other processes used 2.0 CPUs"),
             figure("rm", "dfs", 100, 1_000, 5_000),
         )
     )
@@ -160,26 +160,24 @@ def test_what_is_noisy_or_scattered_is_marked() -> None:
     assert scattered.cells[median].endswith("~")
 
 
-def test_a_noisy_success_is_not_told_as_a_success() -> None:
-    noisy = report(figure("mkdir", "dfs", 9_999, noisy="others used 2.0 processors"))
+def test_target_met_on_a_noisy_machine_is_marked() -> None:
+    noisy = report(figure("mkdir", "dfs", 9_999, noisy="other processes used 2.0 CPUs"))
     assert rows(noisy)[0].verdict == "met (noisy)"
-    assert noise_lines(noisy) == ["calls: TOO NOISY to conclude anything: others used 2.0 processors"]
+    assert noise_lines(noisy) == ["calls: TOO NOISY to conclude anything: other processes used 2.0 CPUs"]
     assert summary(noisy) == "1 of 1 aims met; 1 of them on a noisy machine"
 
 
-def test_terminal_and_page_show_the_same_cells() -> None:
+def test_terminal_table_shows_every_cell() -> None:
     found = report(figure("stat", "dfs", 7_000, clients=1), figure("stat", "local", 70_000))
     out = StringIO()
     show(found, Console(file=out, width=160))
-    page = markdown(found)
     for row in rows(found):
         for cell in filter(None, row.cells):
             assert cell in out.getvalue()
-            assert cell in page
-    assert "2 cores (a processor), 8 GiB, Linux 6.1.0, ext4" in out.getvalue()
+    assert "2 CPUs (a processor), 8 GiB, Linux 6.1.0, ext4" in out.getvalue()
 
 
-def test_a_client_elsewhere_stands_first_and_one_beside_the_servers_second() -> None:
+def test_remote_client_is_listed_before_local_client() -> None:
     found = rows(
         report(
             figure("stat", "local", 70_000),
@@ -191,13 +189,13 @@ def test_a_client_elsewhere_stands_first_and_one_beside_the_servers_second() -> 
     assert found[1].cells[HEADINGS.index("dfs is")] == "0.50x"
 
 
-def test_aims_are_not_judged_by_clients_on_the_servers_machine() -> None:
+def test_targets_do_not_apply_to_local_clients() -> None:
     beside = report(figure("stat", "dfs, same machine", 90_000), figure("stat", "local", 45_000))
     own, local = rows(beside)
     assert own.is_own
     assert own.cells[HEADINGS.index("aim")] == own.verdict == ""
     assert local.cells[HEADINGS.index("dfs is")] == "2.00x"
-    assert summary(beside).startswith("no aims judged")
+    assert summary(beside).startswith("no aims evaluated")
 
 
 # --- pairs ------------------------------------------------------------------------------------------------
@@ -214,13 +212,13 @@ def test_two_checkouts_are_compared_by_the_ratios_of_their_rounds() -> None:
 # --- JSON -------------------------------------------------------------------------------------------------
 
 
-def test_a_saved_report_comes_back_as_it_was(tmp_path: Path) -> None:
+def test_report_round_trips_through_json(tmp_path: Path) -> None:
     saved = report(figure("stat", "dfs", 7_000.5, 8_000, clients=8, noisy="x"))
     saved.save(tmp_path / "deep" / "bench.json")
     assert Report.load(tmp_path / "deep" / "bench.json") == saved
 
 
-def test_the_json_says_its_schema_and_other_ones_are_refused(tmp_path: Path) -> None:
+def test_report_with_another_schema_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "bench.json"
     msgspec.structs.replace(report(), schema=SCHEMA + 1).save(path)
     assert msgspec.json.decode(path.read_bytes())["schema"] == SCHEMA + 1
@@ -229,8 +227,8 @@ def test_the_json_says_its_schema_and_other_ones_are_refused(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("text", ["", "{", '{"schema": 1}', '{"figures": 7}'])
-def test_what_is_no_report_is_refused_with_its_path(tmp_path: Path, text: str) -> None:
+def test_invalid_report_error_names_the_file(tmp_path: Path, text: str) -> None:
     path = tmp_path / "bench.json"
     path.write_text(text, encoding="utf-8")
-    with pytest.raises(ValueError, match=r"bench\.json is not a report"):
+    with pytest.raises(ValueError, match=r"bench\.json is not a benchmark report"):
         Report.load(path)

@@ -1,4 +1,4 @@
-"""Do benchmarks start in a place of the disk where nothing was deleted, where the file system can be told?"""
+"""`spread` sets the ext4 top-directory flag where the file system supports it."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from bench.machine import _GET_FLAGS, _TOP_FOLDER, spread
+from bench.machine import _GET_FLAGS, _TOP_DIRECTORY, spread
 
 
-def flags(folder: Path) -> int:
-    fd = os.open(folder, os.O_RDONLY)
+def flags(directory: Path) -> int:
+    fd = os.open(directory, os.O_RDONLY)
     try:
         held = bytearray(8)
         fcntl.ioctl(fd, _GET_FLAGS, held)
@@ -21,16 +21,18 @@ def flags(folder: Path) -> int:
         os.close(fd)
 
 
-def test_folders_of_a_spread_folder_lie_apart_and_another_file_system_is_no_error(
+def test_spread_sets_the_flag_and_tolerates_unsupported_file_systems(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     try:
         before = flags(tmp_path)
     except OSError:
-        pass  # this one has no flags: nothing to say but that it is left in peace
+        pass  # this file system has no inode flags
     else:
         spread(tmp_path)
-        assert flags(tmp_path) in (before | _TOP_FOLDER, before), "some take the call and know no such flag"
+        assert flags(tmp_path) in (before | _TOP_DIRECTORY, before), (
+            "some file systems accept the ioctl and ignore the flag"
+        )
 
     def unknown(*_arguments: object) -> None:
         raise OSError(25, "Inappropriate ioctl for device")

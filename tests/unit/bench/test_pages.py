@@ -1,49 +1,59 @@
-"""Plots and the page of the benchmarks are made of saved figures alone."""
+"""The performance page and its chart are computed from a saved report alone."""
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
 import pytest
-from msgspec.structs import replace
 
-from bench.figures import Curve, Figure, Key, Machine, Option, Report
-from bench.page import PLOTS, draw, page
+from bench import everyday, page
+from bench.figures import Figure, Key, Machine, Report
+from bench.network import Network
+from bench.rounds import PAGE
 
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
-CURVES = (
-    Curve("size", "put, dfs", (4096, 1 << 20), (0.002, 0.02)),
-    Curve("size", "put, local disk", (4096, 1 << 20), (0.001, 0.01)),
-    Curve("clients", "stat", (1, 2, 4), (5000.0, 9000.0, 15000.0)),
-)
+OWN = Figure("everyday", Key(everyday.UNTAR, "dfs"), "files", (2_001.0, 3_004.0, 400.0))
+PEER = Figure("everyday", Key(everyday.UNTAR, "peer"), "files", (1_000.5, 2_000.0, 400.0))
 
 
-def report(subject: str) -> Report:
-    figure = Figure("calls", Key("stat", subject, 1), "calls", (7_000.0,))
-    options: dict[str, Option] = {"preset": "quick", "rounds": 1}
-    return Report("2026-01-01T00:00:00+00:00", "abc1234", MACHINE, options, (figure,), (), CURVES)
+def report(*figures: Figure) -> Report:
+    return Report("2026-01-01T00:00:00+00:00", "abc1234", MACHINE, asdict(PAGE), figures, (), peer="OtherFS 1.0")
 
 
-@pytest.mark.timeout(300)  # the first plot of a process looks for all fonts of the machine
-def test_curves_become_one_svg_for_each_plot_with_its_lines_and_always_the_same_bytes(tmp_path: Path) -> None:
-    size, clients = draw(report("dfs"), tmp_path / "plots")
-    assert [size.name, clients.name] == ["growth-size.svg", "growth-clients.svg"]
-    words = "".join(ET.fromstring(size.read_text(encoding="utf-8")).itertext())
-    for word in (PLOTS["size"].title, PLOTS["size"].x, "put, dfs", "put, local disk"):
-        assert word in words
-    (again,) = draw(replace(report("dfs"), curves=CURVES[2:]), tmp_path / "again")
-    assert again.read_bytes() == clients.read_bytes()
+def test_row_shows_medians_ranges_and_the_median_of_per_round_ratios() -> None:
+    text = page.page(report(OWN, PEER), "chart.svg")
+    assert "| 2,000 files/s (400 to 3,000) | 1,000 files/s (400 to 2,000) | **1.50** (1.00 to 2.00) |" in text
 
 
-def test_the_page_tells_where_its_figures_come_from_and_shows_every_plot() -> None:
-    text = page(report("dfs"), "performance")
-    for word in ("abc1234", "2026-01-01", "2 cores (a processor), 8 GiB, Linux 6.1.0, ext4", "preset quick, rounds 1"):
-        assert word in text
-    assert "7,000 calls/s" in text
-    assert text.count("](performance/growth-") == 2
+def test_only_the_mount_is_compared_with_the_peer() -> None:
+    compared = {key.workload for key in page.required_keys(PAGE, Network()) if key.subject == "peer"}
+    assert compared == {job.workload for job in everyday.JOBS}
 
 
-def test_the_page_says_where_the_clients_were() -> None:
-    assert "a client on another machine than the servers" in page(report("dfs"), "performance")
-    assert "All clients were on the servers' machine" in page(report("dfs, same machine"), "performance")
+def test_page_without_a_peer_has_no_chart(tmp_path: Path) -> None:
+    page.write(report(OWN), tmp_path / "page.md")
+    assert [path.name for path in tmp_path.iterdir()] == ["page.md"]
+    text = (tmp_path / "page.md").read_text(encoding="utf-8")
+    assert "| 2,000 files/s (400 to 3,000) |\n" in text
+    assert ".svg" not in text
+
+
+@pytest.mark.timeout(300)  # matplotlib builds its font cache on first use
+def test_chart_is_linked_and_reproducible(tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib")
+    for name in ("first", "second"):
+        page.write(report(OWN, PEER), tmp_path / f"{name}.md")
+    assert "](first.svg)" in (tmp_path / "first.md").read_text(encoding="utf-8")
+    chart = (tmp_path / "first.svg").read_bytes()
+    assert chart == (tmp_path / "second.svg").read_bytes()
+    assert "OtherFS 1.0" in "".join(ET.fromstring(chart).itertext())
+
+
+def test_invalid_report_leaves_the_page_unchanged(tmp_path: Path) -> None:
+    (tmp_path / "bench.json").write_text("{}", encoding="utf-8")
+    (tmp_path / "page.md").write_text("old", encoding="utf-8")
+    with pytest.raises(SystemExit, match=r"bench\.json"):
+        page.main([str(tmp_path / "bench.json"), str(tmp_path / "page.md")])
+    assert (tmp_path / "page.md").read_text(encoding="utf-8") == "old"

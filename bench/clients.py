@@ -1,4 +1,4 @@
-"""Several client processes that start together and work for a while."""
+"""Runs a workload in several client processes that start simultaneously."""
 
 from __future__ import annotations
 
@@ -13,70 +13,70 @@ from multiprocessing.synchronize import Barrier
 from threading import BrokenBarrierError
 
 from bench.network import enter
-from bench.signals import hear_again, undisturbed
+from bench.signals import signals_blocked, unblock_signals
 from dfs.errors import DfsError
 
 START_WAIT_S = 120.0
 END_WAIT_S = 600.0
 WARM_UPS = 5  # iterations before the clock starts
 
-Step = Callable[[int], object]  # does the n-th iteration; negative numbers are the warm-up
-Job = Callable[[int], AbstractContextManager[Step]]  # makes all ready for one client, by its number
+Step = Callable[[int], object]  # runs iteration n; warm-up iterations have negative numbers
+Job = Callable[[int], AbstractContextManager[Step]]  # sets up and tears down the client with the given number
 
 
 @dataclass(frozen=True, slots=True)
-class Effort:
-    """How long each client works: until `seconds` are over or `count` iterations done."""
+class Limit:
+    """The limit of each client: `seconds` or `count` iterations, whichever comes first."""
 
     seconds: float = 1.0
     count: int = 1 << 62
     warm_ups: int = WARM_UPS
 
 
-ONCE = Effort(seconds=float("inf"), count=1, warm_ups=0)
+ONCE = Limit(seconds=float("inf"), count=1, warm_ups=0)
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """What one client did, and when (on the clock that all processes of a machine share)."""
+    """One client's iteration count, and its start and end on the system-wide monotonic clock."""
 
     began_s: float
     ended_s: float
     count: int
 
 
-def run_crowd(clients: int, job: Job, effort: Effort, namespace: str = "") -> list[Done]:
-    """Run a client in each of so many processes, all in one network namespace; return what each did.
+def run_clients(clients: int, job: Job, limit: Limit, namespace: str = "") -> list[Done]:
+    """Run `job` in `clients` processes in one network namespace and return their results.
 
-    Raises `DfsError` when one failed, died or did not end in time; then all are gone.
+    Raise `DfsError` if a client fails, dies or times out. No process is left running.
     """
     context = multiprocessing.get_context("fork")
     begin = context.Barrier(clients)
     running: list[tuple[BaseProcess, Connection]] = []
-    told: list[Done | str] = []
+    reported: list[Done | str] = []
     try:
         for number in range(clients):
             own, theirs = context.Pipe(duplex=False)
-            process = context.Process(target=_client, args=(number, job, effort, begin, theirs, namespace), daemon=True)
-            with undisturbed():
+            process = context.Process(target=_client, args=(number, job, limit, begin, theirs, namespace), daemon=True)
+            with signals_blocked():
                 process.start()
                 running.append((process, own))
-            theirs.close()  # so that the death of the child is the end of the pipe
+            theirs.close()  # so that the pipe reports EOF if the child dies
         for outcome in _outcomes([own for _, own in running]):
-            told.append(outcome)
+            reported.append(outcome)
             if isinstance(outcome, str):
-                begin.abort()  # nobody waits for one that failed
+                begin.abort()  # release the clients that wait for the failed one
     finally:
         for client, pipe in running:
-            client.join(10 if len(told) == clients else 0)
+            client.join(10 if len(reported) == clients else 0)
             if client.is_alive():
                 client.kill()
                 client.join()
             pipe.close()
-    failures = [outcome for outcome in told if isinstance(outcome, str)]
-    if failures:  # those who only missed the others at the start are the least interesting
+    failures = [outcome for outcome in reported if isinstance(outcome, str)]
+    if failures:  # report the root cause rather than a broken barrier
         raise DfsError(min(failures, key=lambda text: BrokenBarrierError.__name__ in text))
-    return [outcome for outcome in told if isinstance(outcome, Done)]
+    return [outcome for outcome in reported if isinstance(outcome, Done)]
 
 
 def rate(done: list[Done]) -> float:
@@ -86,13 +86,13 @@ def rate(done: list[Done]) -> float:
 
 
 def _outcomes(pipes: list[Connection]) -> Iterator[Done | str]:
-    """Yield what each client tells, as it comes: a figure, or why there is none."""
+    """Yield each client's result or error message as it arrives."""
     until_s = time.monotonic() + END_WAIT_S
     waiting = list(pipes)
     while waiting:
         ready = wait(waiting, max(0.0, until_s - time.monotonic()))
         if not ready:
-            yield f"{len(waiting)} clients told nothing for {END_WAIT_S:.0f} s"
+            yield f"{len(waiting)} clients did not finish within {END_WAIT_S:.0f} s"
             return
         for pipe in ready:
             assert isinstance(pipe, Connection), "only pipes are waited for"
@@ -100,31 +100,31 @@ def _outcomes(pipes: list[Connection]) -> Iterator[Done | str]:
             try:
                 yield pipe.recv()
             except EOFError:
-                yield "a client process died without a word"
+                yield "a client process died without a result"
 
 
-def _client(number: int, job: Job, effort: Effort, begin: Barrier, theirs: Connection, namespace: str) -> None:
-    """The root of a client process."""
-    hear_again()
+def _client(number: int, job: Job, limit: Limit, begin: Barrier, theirs: Connection, namespace: str) -> None:
+    """Entry point of a client process."""
+    unblock_signals()
     try:
         enter(namespace)
         with job(number) as step:
-            for n in range(-effort.warm_ups, 0):
+            for n in range(-limit.warm_ups, 0):
                 step(n)
             begin.wait(START_WAIT_S)
-            done = _work(step, effort)
-        theirs.send(done)  # after the job has cleaned up behind itself: a failure of that counts, too
-    except Exception as error:  # noqa: BLE001 - a process's root: whatever it is ends the measurement
+            done = _work(step, limit)
+        theirs.send(done)  # after teardown, so that a teardown failure is reported too
+    except Exception as error:  # noqa: BLE001 - any error is passed to the parent
         begin.abort()
         theirs.send(f"client {number}: {type(error).__name__}: {error}")
     finally:
         theirs.close()
 
 
-def _work(step: Step, effort: Effort) -> Done:
+def _work(step: Step, limit: Limit) -> Done:
     began_s = now_s = time.perf_counter()
-    until_s, count = began_s + effort.seconds, 0
-    while count < effort.count and now_s < until_s:
+    until_s, count = began_s + limit.seconds, 0
+    while count < limit.count and now_s < until_s:
         step(count)
         count += 1
         now_s = time.perf_counter()
