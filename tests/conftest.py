@@ -1,4 +1,4 @@
-"""What every test gets without asking: a home of its own, so that no test reads or writes a person's settings."""
+"""Settings for all tests, including a private home directory that protects the user's own configuration."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-# Hypothesis would judge by the time that an example takes, also while others have the processor.
+# Hypothesis's time limits would cause failures on a busy machine.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("any machine")
 
-# Without compiled modules on disk, each of the thousand processes that the tests start would compile dfs anew: a second
-# of processor time for each daemon.
+# Without cached bytecode, each of the roughly 1,000 processes that the tests start would recompile dfs, which costs a
+# second of CPU time per daemon.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 
-_numbers = itertools.count()  # pytest's own numbering would list the folders of all earlier tests each time
+_numbers = itertools.count()  # pytest's own numbering would list the directories of all earlier tests each time
 
 
 @pytest.fixture(autouse=True)
 def isolated_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Point HOME and the XDG folders at an empty folder and forget all DFS_ variables."""
+    """Point HOME at an empty directory and unset the XDG and DFS_ variables."""
     home = tmp_path_factory.mktemp(f"home{next(_numbers)}", numbered=False)
     monkeypatch.setenv("HOME", str(home))
     for variable in ("XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME", "XDG_CACHE_HOME"):

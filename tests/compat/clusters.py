@@ -1,4 +1,4 @@
-"""A cluster that somebody else wrote down: a folder with a cluster.ini, run on this machine on free ports."""
+"""Runs an archived cluster (a directory with a cluster.ini) on free local ports."""
 
 from __future__ import annotations
 
@@ -19,16 +19,18 @@ ADDRESS = re.compile(r"\b(127\.0\.0\.1):(\d+)")
 
 
 def give_free_ports(cluster_ini: Path) -> None:
-    """Replace every loopback port in the file by a free one, the same by the same."""
+    """Replace each distinct loopback port in the file with a free one."""
     text = cluster_ini.read_text(encoding="utf-8")
     old = sorted({port for _, port in ADDRESS.findall(text)})
     new = dict(zip(old, free_ports(len(old)), strict=True))
     cluster_ini.write_text(ADDRESS.sub(lambda match: f"{match[1]}:{new[match[2]]}", text), encoding="utf-8")
 
 
-def take_for_original(data: Path) -> None:
-    """Let the data directories of a cluster that was unpacked here pass for those that were packed: daemons tell a copy
-    from its original by the handles of its files, which they have noted."""
+def adopt_as_original(data: Path) -> None:
+    """Make unpacked data directories pass as the originals.
+
+    Daemons detect a copied directory by the file handles that they recorded, so this rewrites those handles.
+    """
     for notes in data.glob("*/raft/log/segments.json"):
         known = json.loads(notes.read_bytes())
         for segment in known["segments"]:
@@ -38,21 +40,21 @@ def take_for_original(data: Path) -> None:
     for notes in data.glob("*/server.json"):
         known = json.loads(notes.read_bytes())
         if "locks" in known:
-            folders = [data / Path(folder).name for folder in known["data_dirs"]]
-            known["locks"] = [file_handle(folder / "lock").hex() for folder in folders]
+            folders = [data / Path(directory).name for directory in known["data_dirs"]]
+            known["locks"] = [file_handle(directory / "lock").hex() for directory in folders]
             notes.write_text(json.dumps(known))
 
 
 def release(tree: Path, launcher: Sequence[str] = ()) -> tuple[str, ...]:
-    """Return the words before a daemon's command that make it one of the release whose source is in `tree`."""
+    """Return a command prefix that runs a daemon from the source in `tree`."""
     return ("/usr/bin/env", f"PYTHONPATH={tree}", *launcher)
 
 
 @contextlib.contextmanager
 def running(cluster_ini: Path, launchers: Mapping[str, Sequence[str]] | None = None) -> Iterator[LocalCluster]:
-    """Start all daemons of a cluster.ini; end them, whatever happens. Their logs are shown after a failure.
+    """Start all daemons of a cluster.ini and kill them on exit. Print their logs after a failure.
 
-    `launchers` may change meanwhile: what a node is started with next.
+    The caller may modify `launchers` to change how a node is started the next time.
     """
     config = load_config(cluster_ini)
     local = LocalCluster(config, launchers)
@@ -61,9 +63,9 @@ def running(cluster_ini: Path, launchers: Mapping[str, Sequence[str]] | None = N
         yield local
     except BaseException:
         for name in local.names:
-            print(f"--- {name}\n{local.log_tail(name, 40)}", file=sys.stderr)  # noqa: T201 - pytest shows it
+            print(f"--- {name}\n{local.log_tail(name, 40)}", file=sys.stderr)  # noqa: T201 - captured by pytest
         raise
     finally:
         for name in local.names:
-            with contextlib.suppress(DfsError):  # most often: it does not run
+            with contextlib.suppress(DfsError):  # usually because the node is not running
                 local.kill(name)

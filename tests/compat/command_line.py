@@ -1,4 +1,4 @@
-"""The command line as scripts know it: verbs with their options, and the shape of what --json prints."""
+"""Extracts the CLI's scripting interface: commands, their options and the shape of their JSON output."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ import re
 from collections.abc import Iterator
 from typing import Any, TypeAlias
 
-from tests.compat.commands import Commands, told
+from tests.compat.commands import Commands, summary
 
-Option: TypeAlias = list[Any]  # its spellings, whether it takes a value
-Shape: TypeAlias = Any  # keys and types of a JSON document; of an array what all its elements have
+Option: TypeAlias = list[Any]  # [spellings, whether it takes a value]
+Shape: TypeAlias = Any  # keys and types of a JSON document; for an array, what all elements have in common
 
 
-def verb_options(dfs: Commands) -> dict[str, list[Option]]:
-    """Return every verb (and verb of a verb) with its options, as the help pages list them."""
+def command_options(dfs: Commands) -> dict[str, list[Option]]:
+    """Return every command and subcommand with its options, parsed from the help pages."""
     listing = dfs.do("help").decode()
     found = {"": list(_options(listing))}
-    waiting = [[verb] for verb in _verbs(listing)]
+    waiting = [[command] for command in _commands(listing)]
     while waiting:
         words = waiting.pop(0)
         text = dfs.do(*words, "--help").decode()
         found[" ".join(words)] = list(_options(text))
-        waiting += [[*words, verb] for verb in _verbs(text)]
+        waiting += [[*words, command] for command in _commands(text)]
     return found
 
 
 def _sections(text: str) -> Iterator[tuple[str, str]]:
-    """Yield the indented lines of a help page, each with the heading above it."""
+    """Yield the indented lines of a help page, each with its heading."""
     heading = ""
     for line in text.splitlines():
         if line and not line.startswith(" "):
@@ -35,7 +35,7 @@ def _sections(text: str) -> Iterator[tuple[str, str]]:
             yield heading, line
 
 
-def _verbs(text: str) -> list[str]:
+def _commands(text: str) -> list[str]:
     return [
         match[1]
         for heading, line in _sections(text)
@@ -53,14 +53,14 @@ def _options(text: str) -> Iterator[Option]:
 
 
 def refused_options(dfs: Commands, options: dict[str, list[Option]]) -> list[str]:
-    """Tell which verbs refuse a spelling they knew; with --help at the end a verb only reads its options."""
+    """Report commands that reject a recorded option. With --help last, a command only parses its options."""
     found = []
-    for verb, known in options.items():
+    for command, known in options.items():
         spelled = [(name, has_value) for spellings, has_value in known for name in spellings]
         words = [word for name, has_value in spelled for word in ([name, "1"] if has_value else [name])]
-        done = dfs.run(*verb.split(), *(word for word in words if word not in ("--help", "--version")), "--help")
+        done = dfs.run(*command.split(), *(word for word in words if word not in ("--help", "--version")), "--help")
         if done.returncode:
-            found.append(f"dfs {told(done)}")
+            found.append(f"dfs {summary(done)}")
     return found
 
 
@@ -82,11 +82,11 @@ def _common(shapes: list[Shape]) -> Shape:
 
 
 def lost_keys(before: Shape, after: Shape, where: str = "") -> list[str]:
-    """Tell which keys vanished or changed their type; a null and an empty array tell nothing."""
+    """Report keys that were removed or changed type. Nulls and empty arrays match anything."""
     if before is None or "null" in (before, after) or [] in (before, after):
         return []
     if isinstance(before, dict) and isinstance(after, dict):
-        missing = [f"{where}.{key} vanished" for key in before if key not in after]
+        missing = [f"{where}.{key} was removed" for key in before if key not in after]
         both = [key for key in before if key in after]
         return missing + [line for key in both for line in lost_keys(before[key], after[key], f"{where}.{key}")]
     if isinstance(before, list) and isinstance(after, list):

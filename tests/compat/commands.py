@@ -1,7 +1,7 @@
-"""The `dfs` command of one user, called hundreds of times: each call is a fork of a process that has loaded the code.
+"""Runs many `dfs` commands cheaply by forking each from a server process that has already imported the code.
 
-A call sees what a call of the installed command sees: words, standard streams, environment, folder, exit code. As the
-process is a program of its own, the command may also be that of another checkout (`tree`): an older release.
+A command sees the same arguments, standard streams, environment and working directory as the installed one, and returns
+the same exit code. The server can load another checkout (`tree`), such as an older release.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ STREAMS = ("in", "out", "err")
 
 
 class Commands:
-    """What a user does who has `cluster_ini` and a home of his own; a context manager. Not for several threads."""
+    """A context manager that runs commands against `cluster_ini` with a private home directory. Not thread-safe."""
 
     def __init__(self, cluster_ini: Path, tree: Path = ROOT) -> None:
         self._folder = Path(tempfile.mkdtemp(prefix="dfs-user-"))
@@ -58,7 +58,7 @@ class Commands:
     def run(
         self, *words: str | Path, stdin: bytes = b"", cwd: Path | None = None
     ) -> subprocess.CompletedProcess[bytes]:
-        """Run `dfs` with these words; never raises for its exit code."""
+        """Run `dfs` with these arguments. A nonzero exit code does not raise."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         (self._folder / "in").write_bytes(stdin)
@@ -70,28 +70,28 @@ class Commands:
         return subprocess.CompletedProcess(asked["words"], code, out, err)
 
     def do(self, *words: str | Path, stdin: bytes = b"", cwd: Path | None = None) -> bytes:
-        """Run a command that must succeed; return what it printed."""
+        """Run a command that must succeed and return its stdout."""
         done = self.run(*words, stdin=stdin, cwd=cwd)
-        assert done.returncode == 0, f"dfs {told(done)}"
+        assert done.returncode == 0, f"dfs {summary(done)}"
         return done.stdout
 
     def json(self, *words: str) -> Any:
-        """Run a command with --json; return what it told."""
+        """Run a command with --json and return the parsed output."""
         place = words.index("--") if "--" in words else len(words)
         return json.loads(self.do(*words[:place], "--json", *words[place:]))
 
 
-def told(done: subprocess.CompletedProcess[bytes]) -> str:
-    """A call, its exit code and its last words, in one line."""
+def summary(done: subprocess.CompletedProcess[bytes]) -> str:
+    """Summarize a command, its exit code and its last output lines on one line."""
     lines = (done.stderr or done.stdout).decode(errors="replace").strip().splitlines()
     return f"{' '.join(done.args)[:200]}: exit code {done.returncode}: {' | '.join(lines[-4:])[:600]}"
 
 
-# --- in the process that has loaded the code ------------------------------------------------------------------
+# --- the fork server ----------------------------------------------------------------------------------------
 
 
-def serve(folder: Path) -> None:
-    """Answer each line of stdin (words and folder of a call) by a line with its exit code, until there is no more."""
+def serve(directory: Path) -> None:
+    """Read one request (arguments and working directory) per line of stdin, and print each exit code."""
     main = importlib.import_module("dfs.cli.main").main
     for package in ("dfs.cli", "dfs.client"):
         for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
@@ -102,17 +102,17 @@ def serve(folder: Path) -> None:
         asked = json.loads(line)
         child = os.fork()
         if not child:
-            call(main, folder, asked["words"], asked["cwd"])
-        print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)  # noqa: T201 - the answer
+            call(main, directory, asked["words"], asked["cwd"])
+        print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)  # noqa: T201 - the reply
 
 
-def call(main: Any, folder: Path, words: list[str], cwd: str) -> None:
-    """Be the command, and end."""
+def call(main: Any, directory: Path, words: list[str], cwd: str) -> None:
+    """Run the command in the forked child and exit."""
     code: object = 1
     signal.alarm(CALL_TIMEOUT_S)
     try:
         for number, name in enumerate(STREAMS):
-            file = os.open(folder / name, os.O_RDWR | os.O_CREAT | (os.O_TRUNC if number else 0), 0o600)
+            file = os.open(directory / name, os.O_RDWR | os.O_CREAT | (os.O_TRUNC if number else 0), 0o600)
             os.dup2(file, number)
             os.close(file)
         sys.stdin, sys.stdout, sys.stderr = open(0), open(1, "w"), open(2, "w", buffering=1)  # noqa: SIM115
@@ -121,7 +121,7 @@ def call(main: Any, folder: Path, words: list[str], cwd: str) -> None:
         code = main()
     except SystemExit as error:
         code = error.code
-    except BaseException:  # noqa: BLE001 - the root of a process
+    except BaseException:  # noqa: BLE001 - top level of the child process
         traceback.print_exc()
     finally:
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""The library as programs know it: public classes with their calls and fields, functions, and errors."""
+"""Extracts and compares the library's public API: classes, methods, fields, functions and errors."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-Parameter: TypeAlias = list[Any]  # its name, "place" or "name" (how it may be given), whether it may be left out
-Surface: TypeAlias = dict[str, Any]  # by attribute: "value" for a field, the parameters of a call
+Parameter: TypeAlias = list[Any]  # [name, "place" (positional) or "name" (keyword-only), whether it is optional]
+Surface: TypeAlias = dict[str, Any]  # by attribute: "value" for a field, or the parameters of a method
 
-CLASSES = {  # by where a program gets them from, and those that their calls return or take
+CLASSES = {  # by import path; includes the classes that public methods accept or return
     "dfs.client": "ClusterAccess DfsClient FileChecksum ReadRules",
     "dfs.client.appender": "Appender",
     "dfs.client.open_file": "DfsFile",
@@ -31,19 +31,19 @@ CLASSES = {  # by where a program gets them from, and those that their calls ret
     " HealingStatus BalanceStatus MasterStatus CheckpointStatus HealingRules NewAttributes",
 }
 FUNCTIONS = {"dfs.config": "load_config find_config", "dfs.client.unpacking": "is_packable"}
-MADE_BY_USERS = (
+CONSTRUCTED_BY_USERS = (
     "ClusterAccess DfsClient DfsFileSystem NewAttributes PackEvents PackItem ReadRules UnpackEvents UnpackItem"
 )
 
 
 def library_surface() -> dict[str, Surface]:
-    """Return everything public by its full name; what is missing has an empty surface."""
+    """Return the public API by qualified name. A missing class or function has an empty surface."""
     found: dict[str, Surface] = {}
     for module, names in CLASSES.items():
         for name in names.split():
             kind = getattr(importlib.import_module(module), name, None)
             found[f"{module}.{name}"] = (
-                {} if kind is None else _class_surface(kind, is_made=name in MADE_BY_USERS.split())
+                {} if kind is None else _class_surface(kind, is_made=name in CONSTRUCTED_BY_USERS.split())
             )
     for module, names in FUNCTIONS.items():
         for name in names.split():
@@ -94,36 +94,36 @@ def _parameters(function: Callable[..., Any]) -> list[Parameter]:
 
 
 def breaking_changes(before: dict[str, Surface], after: dict[str, Surface]) -> list[str]:
-    """Tell what a program that was written against `before` could miss in `after`."""
+    """Report the changes from `before` to `after` that could break an existing program."""
     found = []
     for name, surface in before.items():
         if not after.get(name):
-            found.append(f"{name} vanished")
+            found.append(f"{name} was removed")
             continue
         for attribute, old in surface.items():
             new = after[name].get(attribute)
             if new is None:
-                found.append(f"{name}.{attribute} vanished")
+                found.append(f"{name}.{attribute} was removed")
             elif attribute == "code" and new != old:
                 found.append(f"the code of {name} is {new}, was {old}")
             elif attribute == "bases":
-                found += [f"{name} is no {base} any more" for base in old if base not in new]
+                found += [f"{name} no longer derives from {base}" for base in old if base not in new]
             elif isinstance(old, list):
-                found += [f"{name}.{attribute}: {line}" for line in _misfits(old, new)]
+                found += [f"{name}.{attribute}: {line}" for line in _signature_breaks(old, new)]
     return found
 
 
-def _misfits(before: list[Parameter], after: Any) -> list[str]:
-    """Tell what a call that fitted `before` could meet in `after`."""
+def _signature_breaks(before: list[Parameter], after: Any) -> list[str]:
+    """Report the signature changes that could break an existing call."""
     if not isinstance(after, list):
-        return ["is no function any more"]
+        return ["is no longer a function"]
     found, now = [], {one[0]: one for one in after}
     for place, (name, how, is_optional) in enumerate(before):
         if name not in now:
-            found.append(f"takes no {name} any more")
+            found.append(f"parameter {name} was removed")
         elif how == "place" and (now[name][1] != "place" or after.index(now[name]) != place):
-            found.append(f"{name} has left its place")
+            found.append(f"parameter {name} changed its position")
         elif is_optional and not now[name][2]:
-            found.append(f"{name} can no more be left out")
+            found.append(f"parameter {name} is no longer optional")
     known = {one[0] for one in before}
-    return found + [f"wants {name}, which is new" for name, _, is_left in after if name not in known and not is_left]
+    return found + [f"new required parameter {name}" for name, _, is_left in after if name not in known and not is_left]

@@ -1,7 +1,6 @@
-"""What users can store since the second release: attributes, links, holes, small files in the masters' log, files that
-are committed together, and locks.
+"""Test data for feature level 2: attributes, symlinks, holes, inline files, transactions and locks.
 
-`/kinds` has one of each, and `/gone` the same in the trash: whoever brings that back can compare.
+`/kinds` has one file of each kind. `/gone` is an identical tree in the trash, to compare with after `undelete`.
 """
 
 from __future__ import annotations
@@ -32,8 +31,8 @@ LIST: Final = acl.VERSION + b"".join(
 LOCKED: Final = ("locked", "locked-together")
 
 
-def fill_with_news(cluster_ini: Path) -> None:
-    """Some of everything."""
+def store_level2_features(cluster_ini: Path) -> None:
+    """Store a sample of every level 2 feature."""
     with _client(cluster_ini) as client:
         for directory in ("/kinds", "/gone", "/changed"):
             store_kinds(client, directory)
@@ -49,8 +48,8 @@ def fill_with_news(cluster_ini: Path) -> None:
             together.put(bytes(100_000), "/together/large")
 
 
-def go_on_with_news(cluster_ini: Path) -> None:
-    """Changes behind a checkpoint, of what is in it and of what is not."""
+def change_level2_features(cluster_ini: Path) -> None:
+    """Make changes after a checkpoint, both to checkpointed files and to new ones."""
     with _client(cluster_ini) as client:
         client.chmod("/changed/file", 0o604)
         client.setxattr("/changed/file", "user.later", b"yes")
@@ -63,7 +62,7 @@ def go_on_with_news(cluster_ini: Path) -> None:
 
 
 def store_kinds(client: DfsClient, base: str) -> None:
-    """Everything that a path can be and have."""
+    """Create every file type and every kind of attribute."""
     client.make_directory(base, attributes=NewAttributes(mode=0o1770, uid=1000, gid=100))
     made = NewAttributes(mode=0o640, uid=1001, gid=1002, mtime_us=TIME_US, xattrs=(("user.made", b"\0\xff"),))
     client.put(b"with attributes\n", f"{base}/file", attributes=made)
@@ -95,7 +94,7 @@ def store_kinds(client: DfsClient, base: str) -> None:
 
 
 def store_small_files(client: DfsClient, base: str) -> None:
-    """Files whose bytes are in the log of the masters; those that an older client asks for leave it."""
+    """Create inline files. Those that a level 1 client locates are moved to chunk servers."""
     client.make_directory(base)
     for number in range(12):
         client.put(b"%06d\n" % number * (1 + number * 48), f"{base}/{number:02}")
@@ -104,7 +103,7 @@ def store_small_files(client: DfsClient, base: str) -> None:
     for name in ("trashed", "trashed-later", "replaced-together"):
         client.put(f"{name}\n".encode(), f"{base}/{name}")
     for name in ("00", "03", "moved", "changed"):
-        client._ask(m.Locate(f"{base}/{name}"), m.LocateReply)  # as the first release does it
+        client._ask(m.Locate(f"{base}/{name}"), m.LocateReply)  # as a level 1 client does
 
 
 def change_small_files(client: DfsClient, base: str) -> None:
@@ -118,7 +117,7 @@ def change_small_files(client: DfsClient, base: str) -> None:
 
 
 def lock_and_be_killed(dfs: Commands, base: str) -> None:
-    """Leave locks of programs that are gone."""
+    """Leave behind locks whose holders were killed."""
     alone, together = (f"{base}/{name}" for name in LOCKED)
     for words in ((alone,), ("--shared", together), ("--shared", together)):
         assert dfs.run("lock", *words, "--", "sh", "-c", "kill -9 $PPID").returncode < 0, "dfs was killed"

@@ -1,9 +1,10 @@
-"""Store today's data for ever: `python tests/compat/store.py v2` makes tests/data/compat/stored-v2.tar.xz.
+"""Archive the current on-disk formats: `python tests/compat/store.py v2` writes tests/data/compat/stored-v2.tar.xz.
 
-Run it by hand, once for each release that changes a format on disk, with the code of that release. It fills a small
-cluster with some of everything and keeps two states: `killed` (all processes ended by kill -9 while idle; the journal
-has all since the beginning, records stand in open tails) and `clean` (a checkpoint, some journal after it, stopped in
-good order); an export; and what users saw of both. test_stored_data.py opens every archive that is there.
+Run it manually for each release that changes an on-disk format, with that release's code. It fills a small cluster with
+a sample of every feature and saves two states. In `killed`, all processes were killed with SIGKILL while idle, the
+journal holds the whole history and tails are open. `clean` has a checkpoint, some later journal entries and a clean
+shutdown. The archive also holds an export and the user-visible contents of both states. test_stored_data.py opens every
+archive.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.mounted import leave_folder
-from tests.compat.second_release import LOCKED, fill_with_news, go_on_with_news, lock_and_be_killed
+from tests.compat.second_release import LOCKED, change_level2_features, lock_and_be_killed, store_level2_features
 from tests.compat.survey import locks, survey
 
 CONFIG = """\
@@ -40,7 +41,9 @@ trash_keep = 3650 d
 """
 MASTER = "\n[master:m{0}]\naddress = 127.0.0.1:{0}\nraft_address = 127.0.0.1:1{0}\ndata_dir = data/m{0}\n"
 SERVER = "\n[chunk:c{0}]\naddress = 127.0.0.1:2{0}\ndata_dirs = data/c{0}{1}\nrack = r{2}\n"
-FILTERS = [{"id": lzma.FILTER_LZMA2, "preset": 1, "dict_size": 64 << 20}]  # replicas are found to be the same
+FILTERS = [
+    {"id": lzma.FILTER_LZMA2, "preset": 1, "dict_size": 64 << 20}
+]  # a dictionary large enough to deduplicate replicas
 ODD_NAMES = [
     *("two words", " leading and trailing ", "-dash", "--help", "new\nline", "tab\tand\x1b[31mred", "back\\slash"),
     *(
@@ -62,7 +65,7 @@ DEEP = "/" + "/".join(["deep"] * 60)
 
 
 class Source:
-    """Local files to store; the same for every release."""
+    """Creates deterministic local source files."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -74,16 +77,16 @@ class Source:
         return path
 
     def noise(self, name: str, seed: int, size: int) -> Path:
-        """A file of lines of 64 bytes, no two alike, that tell where they belong."""
-        draw = random.Random(seed)
-        lines = (b"%06d %010d %016x %s\n" % (seed, at, draw.getrandbits(64), b"." * 28) for at in range(0, size, 64))
+        """Create a file of distinct 64-byte lines that contain the seed and their offset."""
+        rng = random.Random(seed)
+        lines = (b"%06d %010d %016x %s\n" % (seed, at, rng.getrandbits(64), b"." * 28) for at in range(0, size, 64))
         return self.file(name, b"".join(lines)[:size])
 
 
 def store(archive: Path) -> None:
-    """Make an archive, which must not exist: what users stored does not change."""
+    """Create an archive. An existing archive is never overwritten."""
     if archive.exists():
-        raise SystemExit(f"{archive} exists, and what users stored does not change: name another version")
+        raise SystemExit(f"{archive} already exists and must not change; choose another version")
     with tempfile.TemporaryDirectory(prefix="dfs-store-") as folder:
         place, kept = Path(folder), Path(folder, "kept")
         cluster_ini = place / "cluster.ini"
@@ -101,7 +104,7 @@ def store(archive: Path) -> None:
                 expected["killed"] = leave(dfs, cluster_ini, kept / "killed")
             keep(place, kept / "killed")
             with running(cluster_ini) as daemons:
-                go_on(dfs, cluster_ini)
+                change_after_checkpoint(dfs, cluster_ini)
                 expected["clean"] = leave(dfs, cluster_ini, kept / "clean")
                 dfs.do("admin", "export", kept / "exported.jsonl")
                 daemons.down()
@@ -119,7 +122,7 @@ def cluster_text() -> str:
 
 
 def leave(dfs: Commands, cluster_ini: Path, target: Path) -> dict[str, Any]:
-    """Let a mounted folder and some programs be killed that have locks; return what users see then."""
+    """Kill a mount and several processes that hold locks. Return the user-visible state at that point."""
     wait_until(lambda: not locks(dfs, dfs.json("find", "/")), 120, "earlier locks are free")
     target.mkdir(parents=True)
     base, seen = f"/{target.name}", {}
@@ -128,7 +131,7 @@ def leave(dfs: Commands, cluster_ini: Path, target: Path) -> dict[str, Any]:
 
     def look() -> None:
         seen.update(survey(dfs))
-        lock_and_be_killed(dfs, base)  # at last: the masters keep such locks for a minute
+        lock_and_be_killed(dfs, base)  # last, because the locks expire after a minute
         seen["locks"] = locks(dfs, dfs.json("find", base))
 
     opened = leave_folder(load_config(cluster_ini), base, target, look)
@@ -136,13 +139,13 @@ def leave(dfs: Commands, cluster_ini: Path, target: Path) -> dict[str, Any]:
 
 
 def fill_with_small_chunks(dfs: Commands, source: Source) -> None:
-    """Chunks of the smallest size, and the directories."""
+    """Create the directories and a file with chunks of the minimum size."""
     dfs.do("mkdir", "-p", "/sizes", "/many", "/odd", "/logs", "/project/src", "/team", "/empty/in/empty", DEEP)
     dfs.do("put", source.noise("small-chunks", 1, 700_001), "/sizes/small-chunks")
 
 
 def fill(dfs: Commands, source: Source, cluster_ini: Path) -> None:
-    """Some of everything."""
+    """Store a sample of every feature."""
     sizes = {"0": 0, "1": 1, "block": 65536, "block+1": 65537, "300K": 307_200, "chunk": 524_288, "3M": 3_000_001}
     dfs.do(
         "put", *(source.noise(f"size-{name}", 10 + n, size) for n, (name, size) in enumerate(sizes.items())), "/sizes"
@@ -164,7 +167,7 @@ def fill(dfs: Commands, source: Source, cluster_ini: Path) -> None:
     dfs.do("admin", "tail", "/logs/both")
     append(dfs, "/logs/both", 300, 400)
     append(dfs, "/logs/open", 0, 200)
-    fill_with_news(cluster_ini)
+    store_level2_features(cluster_ini)
 
 
 def change_in_place(dfs: Commands, source: Source, cluster_ini: Path) -> None:
@@ -184,7 +187,7 @@ def change_in_place(dfs: Commands, source: Source, cluster_ini: Path) -> None:
 
 
 def make_snapshots_quotas_and_trash(dfs: Commands, source: Source) -> None:
-    """Each with changes after it; the trash has one path twice, and a directory."""
+    """Create snapshots, quotas and trash entries, with later changes. One path is in the trash twice."""
     dfs.do("put", source.file("plan", b"a plan\n"), source.file("old", b"old\n"), "/project")
     dfs.do("put", source.noise("main.c", 5, 9000), "/project/src")
     dfs.do("snapshot", "create", "/project", "monday")
@@ -205,15 +208,15 @@ def make_snapshots_quotas_and_trash(dfs: Commands, source: Source) -> None:
     dfs.do("rm", "-r", "/gone")
 
 
-def go_on(dfs: Commands, cluster_ini: Path) -> None:
-    """Changes behind a checkpoint."""
+def change_after_checkpoint(dfs: Commands, cluster_ini: Path) -> None:
+    """Write a checkpoint and make further changes."""
     dfs.do("admin", "checkpoint", "--all")
     dfs.do("put", "-", "/after-the-checkpoint", stdin=b"yes\n")
     dfs.do("rm", "/sizes/size-block+1")
     dfs.do("snapshot", "create", "/logs", "kept")
     append(dfs, "/logs/both", 400, 450)
     append(dfs, "/logs/open", 200, 260)
-    go_on_with_news(cluster_ini)
+    change_level2_features(cluster_ini)
 
 
 def append(dfs: Commands, path: str, first: int, last: int) -> None:
@@ -222,14 +225,14 @@ def append(dfs: Commands, path: str, first: int, last: int) -> None:
 
 
 def keep(place: Path, target: Path) -> None:
-    """Copy what is on the disks; logs and pids tell of this machine."""
+    """Copy the data directories. Logs and PID files are specific to this host and are omitted."""
     target.mkdir(parents=True, exist_ok=True)
     subprocess.run(["cp", "-a", "--sparse=always", place / "data", target], check=True)
     shutil.copy(place / "cluster.ini", target)
 
 
 def pack(folder: Path, archive: Path) -> None:
-    """Pack a folder without its holes: chunk servers have room made ahead."""
+    """Archive a directory as sparse files, because chunk servers preallocate space."""
     command = [
         "tar",
         "--sparse",

@@ -1,4 +1,4 @@
-"""All that users see of a cluster, as one document: to be written down once, and compared for ever."""
+"""Captures the user-visible state of a cluster as one document, for comparison with an archived one."""
 
 from __future__ import annotations
 
@@ -14,18 +14,17 @@ from typing import Any
 from dfs.testing.cluster import wait_until
 from tests.compat.commands import Commands
 
-PAGE = 500  # paths on one command line
+PAGE = 500  # paths per command line
 KEPT = ("type", "mode", "uid", "gid", "link")  # attributes that only users change
 TIMES = ("mtime_us", "ctime_us")
 
 
 def survey(dfs: Commands) -> dict[str, Any]:
-    """Return files with their bytes, the attributes of everything, directories, snapshots, quotas, trash, locks and the
-    modes of servers."""
+    """Return file contents, attributes, directories, snapshots, quotas, trash, locks and server modes."""
     with tempfile.TemporaryDirectory(prefix="dfs-survey-") as scratch:
         names = [entry for entry in dfs.json("find", "/") if entry["path"] != "/"]
         found = {
-            "locks": locks(dfs, names),  # first: those of programs that are gone are free after a minute
+            "locks": locks(dfs, names),  # first, because locks of dead processes expire after a minute
             "directories": sorted(entry["path"] for entry in names if entry["type"] == "directory"),
             "files": _files(dfs, {e["path"]: e["size"] for e in names if e["type"] == "file"}, Path(scratch, "all")),
             "attributes": _attributes(dfs, names),
@@ -70,7 +69,7 @@ def _files(dfs: Commands, listed: dict[str, int], copy: Path) -> dict[str, Any]:
             "sha256": sha256((copy / path[1:]).read_bytes()),
             "replication": entry["replication"],
         }
-        if listed[path] == entry["size"] and path in written:  # an open tail moves the time when it is sealed
+        if listed[path] == entry["size"] and path in written:  # sealing an open tail changes the mtime
             found[path] |= {key: entry[key] for key in ("mtime_ms", *TIMES) if key in entry} | {
                 "written": written[path]
             }
@@ -78,13 +77,13 @@ def _files(dfs: Commands, listed: dict[str, int], copy: Path) -> dict[str, Any]:
 
 
 def _pages(paths: list[str]) -> Iterator[list[str]]:
-    """Yield paths as operands of a command, some hundred at a time."""
+    """Yield batches of paths, with glob characters escaped."""
     for first in range(0, len(paths), PAGE):
         yield [re.sub(r"([*?\[])", r"[\1]", path) for path in paths[first : first + PAGE]]
 
 
 def _written(dfs: Commands) -> dict[str, int]:
-    """Return how many bytes of each file are in chunks, others being holes; of none that has an open tail."""
+    """Return each file's size excluding holes. Files with an open tail are omitted."""
     found: Counter[str] = Counter()
     growing = set()
     for file in json.loads(dfs.run("fsck", "--files", "--blocks", "--json", "/").stdout)["files"]:
@@ -94,7 +93,7 @@ def _written(dfs: Commands) -> dict[str, int]:
 
 
 def _attributes(dfs: Commands, entries: Iterable[dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Return what is kept of each path besides its bytes and times."""
+    """Return the attributes of each path, except timestamps."""
     found = {entry["path"]: {key: entry[key] for key in KEPT if key in entry} for entry in entries}
     for page in _pages([path for path, kept in found.items() if kept["type"] != "link"]):
         for entry in dfs.json("getfattr", "--", *page):
@@ -103,7 +102,7 @@ def _attributes(dfs: Commands, entries: Iterable[dict[str, Any]]) -> dict[str, d
 
 
 def locks(dfs: Commands, entries: Iterable[dict[str, Any]]) -> dict[str, list[Any]]:
-    """Return the locks of each path: the range, whether nobody else may have it, whether it is one of `flock`."""
+    """Return each path's locks as [start, end, is_exclusive, is_flock]."""
     paths = {entry["inode"]: entry["path"] for entry in entries}
     found = defaultdict(list)
     for line in dfs.do("admin", "export").splitlines():
@@ -125,7 +124,7 @@ def _snapshots(dfs: Commands, scratch: Path) -> dict[str, Any]:
 
 
 def tree(dfs: Commands, root: str, copy: Path) -> dict[str, Any]:
-    """Return the bytes and attributes of what is in a directory, by relative paths."""
+    """Return the content hashes and attributes of a tree, by relative path."""
     dfs.do("get", "-r", root, copy)
     files = (path for path in sorted(copy.rglob("*")) if path.is_file())
     attributes = _attributes(dfs, dfs.json("find", root))
@@ -140,7 +139,7 @@ def sha256(data: bytes) -> str:
 
 
 def with_defaults(expected: dict[str, Any]) -> dict[str, Any]:
-    """Add what the first release did not have, as users see it now of what they stored with that."""
+    """Add the default attributes that files stored at feature level 1 have in the current version."""
     if "attributes" in expected:
         return expected
     common = {"uid": 0, "gid": 0, "xattrs": {}}
@@ -157,7 +156,7 @@ def with_defaults(expected: dict[str, Any]) -> dict[str, Any]:
 
 
 def differences(expected: Any, found: Any, where: str = "") -> list[str]:
-    """Tell where `found` lacks or changes what is expected; keys that came since are no difference."""
+    """Report where `found` lacks or differs from `expected`. Additional keys are allowed."""
     if isinstance(expected, dict) and isinstance(found, dict):
         missing = [f"{where}: {key!r} is missing" for key in expected if key not in found]
         both = [key for key in expected if key in found]

@@ -1,9 +1,9 @@
-"""What programs tell each other and leave on disks only grows at its end, so that every release understands the others.
+"""Wire and on-disk structures may only grow at the end, so that different releases stay compatible.
 
-tests/data/compat/fields.txt lists the fields of all messages, of what they hold, of log entries, checkpoints and files
-on disk, the numbers of enumerations, and all fixed layouts. Three changes are sound: a new last field with a default, a
-new number or layout, and one that nobody uses any more. `python tests/compat/test_fields_only_grow.py` writes them
-down, at the latest for a release. It refuses all others: a changed meaning wants a new number beside the old one.
+tests/data/compat/fields.txt lists the fields of all messages, log entries, checkpoints and on-disk files, all enum
+values and all fixed layouts. Three changes are compatible: a new last field with a default, a new type code or layout,
+and retiring an unused one. `python tests/compat/test_fields_only_grow.py` records them and refuses any other change;
+run it before each release. To change a meaning, add a new type code.
 """
 
 from __future__ import annotations
@@ -25,38 +25,38 @@ from dfs.net.messages import Message, base
 from tests.compat.commands import ROOT
 
 LIST = ROOT / "tests" / "data" / "compat" / "fields.txt"
-PACKAGES = {  # and the names they have in the list
+PACKAGES = {  # package -> its prefix in the list
     "net": "net",
     "master": "master",
     "raft": "master",
     "chunk": "chunk",
-    "mount.notes": "mount",  # what the server of a mounted folder leaves to the next one
+    "mount.notes": "mount",  # the handover state that a mount daemon leaves for its successor
     "mount.records": "mount",
 }
-SAID_OR_STORED = tuple(f"dfs.{package}." for package in PACKAGES)
+SERIALIZED_PACKAGES = tuple(f"dfs.{package}." for package in PACKAGES)
 RETIRED = "retired"
 REWRITE = "python tests/compat/test_fields_only_grow.py"
 ADVICE = (
-    "programs of earlier releases go on writing and reading it as it was. Give it back its place, name, type and"
-    " default; add what is new as the last field, with a default, or under a new number. (If no release had it, remove"
+    "earlier releases still read and write the old form. Restore its position, name, type and default, and add new"
+    " data as a last field with a default or under a new type code. (If it was never released, remove"
     f" its entry from {LIST.relative_to(ROOT)}.)"
 )
 
 
 class Entry(NamedTuple):
-    """How a thing is known (`message 0x0012`, `tag 3`), and its fields as text, in order."""
+    """A structure's identifier (`message 0x0012`, `tag 3`) and its fields as text, in order."""
 
     kind: str
     fields: tuple[str, ...] = ()
 
 
-# --- what the code has ------------------------------------------------------------------------------------------
+# --- the current code ---------------------------------------------------------------------------------------
 
 
 def entries(*, with_inner: bool = True) -> dict[str, Entry]:
-    """Return all that nodes say and store, by names that do not tell the module: things may move.
+    """Return all wire and on-disk structures, by names without the module, so that classes can move.
 
-    `with_inner`: also what only looks like it, because its module neither sends nor stores anything.
+    `with_inner` also includes structures from modules that neither send nor store anything.
     """
     found: dict[str, Entry] = {}
     for package, shown in PACKAGES.items():
@@ -67,7 +67,7 @@ def entries(*, with_inner: bool = True) -> dict[str, Entry]:
                 own = {name: entry for name, entry in own.items() if entry.kind != "object" or is_json}
                 own = {} if all(entry.kind == "numbers" for entry in own.values()) else own
             for name, entry in own.items():
-                assert found.setdefault(name, entry) == entry, f"two things are named {name}"
+                assert found.setdefault(name, entry) == entry, f"two structures are named {name}"
     return found
 
 
@@ -94,7 +94,7 @@ def entry_of(thing: type) -> Entry | None:
     if not issubclass(thing, msgspec.Struct):
         return None
     is_base = issubclass(thing, Message) or not thing.__struct_fields__
-    if is_base and any(child.__module__.startswith(SAID_OR_STORED) for child in thing.__subclasses__()):
+    if is_base and any(child.__module__.startswith(SERIALIZED_PACKAGES) for child in thing.__subclasses__()):
         return None
     config, number = thing.__struct_config__, thing.type_code if issubclass(thing, Message) else 0
     kind = f"message {number:#06x}" if number else "array" if config.array_like else "object"
@@ -122,7 +122,7 @@ def type_text(kind: Any) -> str:
     return str(kind.__name__) if isinstance(kind, type | NewType) else str(kind)
 
 
-# --- what is written down ---------------------------------------------------------------------------------------
+# --- the recorded list --------------------------------------------------------------------------------------
 
 
 def written() -> dict[str, Entry]:
@@ -137,8 +137,8 @@ def written() -> dict[str, Entry]:
     return found
 
 
-def unsound_changes(before: dict[str, Entry], now: dict[str, Entry]) -> list[str]:
-    """Tell what a program that knows `before` would misunderstand."""
+def incompatible_changes(before: dict[str, Entry], now: dict[str, Entry]) -> list[str]:
+    """Report the changes that a program built against `before` would misinterpret."""
     found = []
     owners = {entry.kind: name for name, entry in now.items() if entry.kind.startswith("message")}
     for name, old in before.items():
@@ -151,25 +151,25 @@ def unsound_changes(before: dict[str, Entry], now: dict[str, Entry]) -> list[str
         elif new.kind != old.kind:
             found.append(f"{name} was {old.kind}, is {new.kind}")
         elif old.kind == "numbers":
-            found += [f"{name} has no {member} any more" for member in old.fields if member not in new.fields]
+            found += [f"{name} no longer has {member}" for member in old.fields if member not in new.fields]
         else:
-            found += [f"{name}: {line}" for line in unsound_fields(old.fields, new.fields)]
+            found += [f"{name}: {line}" for line in incompatible_fields(old.fields, new.fields)]
     return found
 
 
-def unsound_fields(before: tuple[str, ...], now: tuple[str, ...]) -> Iterator[str]:
+def incompatible_fields(before: tuple[str, ...], now: tuple[str, ...]) -> Iterator[str]:
     for place, old in enumerate(before):
         new = now[place] if place < len(now) else "nothing"
         if new != old:
             yield f"field {place + 1} was `{old}`, is `{new}`"
-            return  # all behind it have moved
+            return  # all later fields have shifted too
     for new in now[len(before) :]:
         if " = " not in new:
             yield f"the new field `{new}` has no default, and earlier programs do not send it"
 
 
 def vanished(before: dict[str, Entry], now: dict[str, Entry]) -> list[str]:
-    """Tell what is no more; a layout that has grown at its end is still there."""
+    """Return the structures that were removed. A layout that only grew at the end does not count."""
     layouts = tuple(name for name in now if now[name].kind == "layout")
     return [
         name
@@ -182,25 +182,25 @@ def vanished(before: dict[str, Entry], now: dict[str, Entry]) -> list[str]:
 # --- the tests ----------------------------------------------------------------------------------------------------
 
 
-def test_what_nodes_say_and_store_has_only_grown_at_its_end() -> None:
-    unsound = unsound_changes(written(), entries())
-    assert not unsound, "\n".join([*unsound, ADVICE])
+def test_wire_and_disk_structures_only_grow_at_the_end() -> None:
+    incompatible = incompatible_changes(written(), entries())
+    assert not incompatible, "\n".join([*incompatible, ADVICE])
 
 
-def test_nothing_that_nodes_say_or_store_has_vanished_without_a_note() -> None:
+def test_removed_structures_are_marked_as_retired() -> None:
     gone = vanished(written(), entries())
     assert not gone, (
-        f"{', '.join(gone)}: does no program that may still run say it, and no disk hold it? Then {REWRITE} notes it as"
-        f" {RETIRED}, and its number is never used again"
+        f"removed: {', '.join(gone)}. If no supported release sends it and no disk holds it, run {REWRITE} to mark it"
+        f" as {RETIRED}; its type code is then never reused"
     )
 
 
-def test_the_list_of_fields_is_as_new_as_the_release() -> None:
+def test_field_list_matches_the_release_version() -> None:
     heading = LIST.read_text(encoding="utf-8").partition("\n")[0]
     assert heading.endswith(f" {dfs.__version__}"), f"a new release: run {REWRITE}"
 
 
-def test_the_code_refuses_every_retired_number() -> None:
+def test_retired_type_codes_are_refused() -> None:
     retired = {name: entry.kind for name, entry in written().items() if entry.kind.startswith(f"{RETIRED} message")}
     assert retired == {f"net.{name}": f"{RETIRED} message {number:#06x}" for number, name in base.RETIRED.items()}
 
@@ -217,11 +217,11 @@ BEFORE = {
 }
 
 
-def test_growth_at_the_end_is_sound() -> None:
-    assert unsound_changes(BEFORE, GROWN) == []
+def test_growth_at_the_end_is_compatible() -> None:
+    assert incompatible_changes(BEFORE, GROWN) == []
 
 
-def test_a_layout_is_gone_only_when_no_other_begins_with_it() -> None:
+def test_layout_is_removed_only_if_no_layout_extends_it() -> None:
     before = {"layout <4sB": Entry("layout")}
     assert vanished(before, {"layout <4sBQ": Entry("layout")}) == []
     assert vanished(before, {"layout <4sQ": Entry("layout")}) == ["layout <4sB"]
@@ -239,20 +239,22 @@ def test_a_layout_is_gone_only_when_no_other_begins_with_it() -> None:
         ("a.Kind", Entry("numbers", ("FILE = 2",))),
     ],
 )
-def test_a_change_that_earlier_programs_misunderstand_is_found(name: str, entry: Entry) -> None:
-    assert len(unsound_changes(BEFORE, {**GROWN, name: entry})) == 1
+def test_incompatible_change_is_detected(name: str, entry: Entry) -> None:
+    assert len(incompatible_changes(BEFORE, {**GROWN, name: entry})) == 1
 
 
 def rewrite() -> None:
-    """Write down what has grown, and what is retired."""
+    """Update the list with new and retired structures."""
     before, now = written(), entries(with_inner=False)
-    unsound = unsound_changes(before, now)
-    if unsound:
-        sys.exit("\n".join([*unsound, ADVICE]))
-    retired = {name: before[name] for name in before.keys() - now.keys()}  # those of before, and grown layouts
+    incompatible = incompatible_changes(before, now)
+    if incompatible:
+        sys.exit("\n".join([*incompatible, ADVICE]))
+    retired = {
+        name: before[name] for name in before.keys() - now.keys()
+    }  # already retired entries, and layouts that grew
     for name in vanished(before, now):
         retired[name] = Entry(f"{RETIRED} {before[name].kind}", before[name].fields)
-    lines = [f"# What nodes say and store. Written by {REWRITE} for release {dfs.__version__}"]
+    lines = [f"# Wire and on-disk structures. Written by {REWRITE} for release {dfs.__version__}"]
     for name, entry in sorted({**now, **retired}.items()):
         lines += [f"{name} · {entry.kind}", *(f"    {field}" for field in entry.fields)]
     LIST.write_text("\n".join(lines) + "\n", encoding="utf-8")

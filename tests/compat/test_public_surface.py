@@ -1,9 +1,9 @@
-"""A program that was written against an earlier release keeps working: library, command line, --json, cluster.ini.
+"""Programs written against an earlier release keep working: library, CLI, --json output and cluster.ini.
 
-What each release had is written down in tests/data/compat: surface-v*.json (calls and fields of the library, options of
-the verbs, keys of JSON), calls-v*.txt (what was new on the command line, with exit codes), cluster-v*.ini (all keys);
-and programs/library_v*.py uses what was new in the library. What comes later has to leave all that alone.
-`python tests/compat/test_public_surface.py v3` writes the surface of another release.
+tests/data/compat records each release's interface: surface-v*.json (library API, command options and JSON keys),
+calls-v*.txt (command lines with their exit codes) and cluster-v*.ini (all configuration keys). programs/library_v*.py
+exercises the library features that each release added. `python tests/compat/test_public_surface.py v3` records the
+interface of a new release.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ import pytest
 
 from dfs.local.cluster import LocalCluster
 from tests.compat.clusters import give_free_ports, running
-from tests.compat.command_line import Shape, lost_keys, refused_options, shape, verb_options
-from tests.compat.commands import ROOT, Commands, told
+from tests.compat.command_line import Shape, command_options, lost_keys, refused_options, shape
+from tests.compat.commands import ROOT, Commands, summary
 from tests.compat.library import breaking_changes, library_surface
 
 DATA = ROOT / "tests" / "data" / "compat"
@@ -35,46 +35,46 @@ PROGRAMS = sorted((ROOT / "tests" / "compat" / "programs").glob("library_v*.py")
 PROGRAM_WAIT_S = 100
 
 
-def noted(what: str) -> list[dict[str, Any]]:
-    """Return a part of what each release had."""
+def recorded(what: str) -> list[dict[str, Any]]:
+    """Return one section of each release's recorded interface."""
     return [json.loads(surface.read_text(encoding="utf-8"))[what] for surface in SURFACES]
 
 
-def test_library_still_has_every_call_and_field_that_programs_use() -> None:
+def test_library_keeps_every_released_method_and_field() -> None:
     now = library_surface()
-    assert [line for before in noted("library") for line in breaking_changes(before, now)] == []
+    assert [line for before in recorded("library") for line in breaking_changes(before, now)] == []
 
 
-def test_every_verb_still_takes_every_option_that_scripts_use(tmp_path: Path) -> None:
+def test_commands_keep_every_released_option(tmp_path: Path) -> None:
     options: dict[str, list[Any]] = {}
-    for before in noted("options"):
-        for verb, known in before.items():
-            options[verb] = options.get(verb, []) + [one for one in known if one not in options.get(verb, [])]
+    for before in recorded("options"):
+        for command, known in before.items():
+            options[command] = options.get(command, []) + [one for one in known if one not in options.get(command, [])]
     with Commands(tmp_path / "cluster.ini") as dfs:
         assert refused_options(dfs, options) == []
 
 
 @pytest.mark.timeout(240)
-def test_programs_and_scripts_of_earlier_releases_work_on_a_cluster_of_today(tmp_path: Path) -> None:
+def test_programs_and_scripts_of_earlier_releases_still_work(tmp_path: Path) -> None:
     cluster_ini = newest_cluster(tmp_path)
     with Commands(cluster_ini) as dfs, running(cluster_ini) as daemons:
-        check_up_and_down_start_and_end(dfs, daemons)
+        check_up_restarts_stopped_nodes(dfs, daemons)
         for program in PROGRAMS:
             check_program_works(dfs, cluster_ini, program)
         shapes, wrong = run_calls(dfs, cluster_ini, tmp_path)
-        for before in noted("json"):
+        for before in recorded("json"):
             wrong += [f"dfs {call}: {line}" for call in before for line in lost_keys(before[call], shapes.get(call))]
         assert wrong == []
 
 
-def check_up_and_down_start_and_end(dfs: Commands, daemons: LocalCluster) -> None:
+def check_up_restarts_stopped_nodes(dfs: Commands, daemons: LocalCluster) -> None:
     daemons.stop("c4")
     dfs.do("up", "--wait", "40")
     assert set(daemons.pids()) == set(daemons.names)
 
 
 def check_program_works(dfs: Commands, cluster_ini: Path, program: Path) -> None:
-    """Run what a user wrote who read the docs of a release; the library is that of `dfs`."""
+    """Run a program written for an earlier release with the library that `dfs` uses."""
     done = subprocess.run(
         [sys.executable, "-P", program, cluster_ini, f"/{program.stem}"],
         env=dfs.environment,
@@ -87,8 +87,8 @@ def check_program_works(dfs: Commands, cluster_ini: Path, program: Path) -> None
 
 
 def run_calls(dfs: Commands, cluster_ini: Path, place: Path) -> tuple[dict[str, Shape], list[str]]:
-    """Run calls-v*.txt; return the shapes of all JSON, and which calls did not end as noted."""
-    work = prepared_folder(cluster_ini, place)
+    """Run calls-v*.txt. Return the shapes of all JSON output, and the commands with an unexpected exit code."""
+    work = prepare_directory(cluster_ini, place)
     shapes, wrong = {}, []
     for codes, words, stdin in calls():
         given = words
@@ -96,14 +96,14 @@ def run_calls(dfs: Commands, cluster_ini: Path, place: Path) -> tuple[dict[str, 
             given = words.replace("{trash}", str(dfs.json("trash", "ls")[-1]["trash_id"]))
         done = dfs.run(*shlex.split(given.replace("\\", "\\\\")), stdin=stdin, cwd=work)
         if str(done.returncode) not in codes:
-            wrong.append(f"dfs {told(done)}, was {' or '.join(codes)}")
+            wrong.append(f"dfs {summary(done)}, was {' or '.join(codes)}")
         elif "--json" in words and done.returncode in (0, 1) and done.stdout:
             shapes[words] = shape(json.loads(done.stdout))
     return shapes, wrong
 
 
 def calls() -> Iterator[tuple[list[str], str, bytes]]:
-    """Yield the exit codes, the words and the stdin of each call."""
+    """Yield the permitted exit codes, the command line and the stdin of each call."""
     stdin = b""
     for line in (line for path in CALLS for line in path.read_text(encoding="utf-8").splitlines()):
         if line.startswith("< "):
@@ -114,8 +114,8 @@ def calls() -> Iterator[tuple[list[str], str, bytes]]:
             stdin = b""
 
 
-def prepared_folder(cluster_ini: Path, place: Path) -> Path:
-    """Make the folder that the calls are written for."""
+def prepare_directory(cluster_ini: Path, place: Path) -> Path:
+    """Create the working directory that the recorded commands expect."""
     work = place / "work"
     (work / "photos" / "2024" / "empty").mkdir(parents=True)
     (work / "notes.txt").write_text("first line\nsecond line\nthird line\n")
@@ -132,7 +132,7 @@ def prepared_folder(cluster_ini: Path, place: Path) -> Path:
 
 
 def newest_cluster(place: Path) -> Path:
-    """Return a cluster.ini with all keys that there were in the last release: it has those of the others, too."""
+    """Return the latest release's cluster.ini, after checking that it has the keys of all earlier ones."""
     *before, last = ({line.partition(" = ")[0] for line in path.read_text().splitlines()[1:]} for path in CLUSTERS)
     assert not set().union(*before) - last, "a key is missing"
     cluster_ini = place / "cluster.ini"
@@ -142,16 +142,16 @@ def newest_cluster(place: Path) -> Path:
 
 
 def write(version: str) -> None:
-    """Write down what programs may count on from now on."""
+    """Record the current interface as that of release `version`."""
     surface = DATA / f"surface-{version}.json"
     if surface.exists():
-        raise SystemExit(f"{surface} exists, and what was promised does not change: name another version")
-    with tempfile.TemporaryDirectory(prefix="dfs-surface-") as folder:
-        cluster_ini = newest_cluster(Path(folder))
+        raise SystemExit(f"{surface} already exists and must not change; choose another version")
+    with tempfile.TemporaryDirectory(prefix="dfs-surface-") as directory:
+        cluster_ini = newest_cluster(Path(directory))
         with Commands(cluster_ini) as dfs, running(cluster_ini):
-            shapes, wrong = run_calls(dfs, cluster_ini, Path(folder))
+            shapes, wrong = run_calls(dfs, cluster_ini, Path(directory))
             assert not wrong, "\n".join(wrong)
-            found = {"library": library_surface(), "options": verb_options(dfs), "json": shapes}
+            found = {"library": library_surface(), "options": command_options(dfs), "json": shapes}
     surface.write_text(json.dumps(found, indent=1, sort_keys=True) + "\n", encoding="utf-8")
 
 

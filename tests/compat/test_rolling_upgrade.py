@@ -1,8 +1,7 @@
-"""Daemons of an earlier release and of today side by side: upgraded one by one, and back, while programs of both work.
+"""Rolling upgrade and rollback between an earlier release and this one, while clients of both keep writing.
 
-Releases come from the history of this repository; a clone without them (a shallow one) skips these tests. By default
-the last one is upgraded, on loopback. `MUSEUM=all` adds the others, and a host for each node (network namespaces, needs
-root).
+Releases are taken from the git history, so a shallow clone skips these tests. By default, only the latest release is
+upgraded, on loopback. `COMPAT=all` adds the other releases and one network namespace per node, which requires root.
 """
 
 from __future__ import annotations
@@ -30,20 +29,20 @@ from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 pytestmark = pytest.mark.timeout(300)
 FIRST, *LATER = "a39331f", "c6b3470"
-LONG = pytest.mark.skipif(os.environ.get("MUSEUM") != "all", reason="the long variant; MUSEUM=all runs it")
+LONG = pytest.mark.skipif(os.environ.get("COMPAT") != "all", reason="long test; set COMPAT=all to run it")
 of_the_first = pytest.mark.parametrize("earlier", [FIRST], indirect=True)
 of_the_last = pytest.mark.parametrize("earlier", LATER[-1:], indirect=True)
 of_all = pytest.mark.parametrize("earlier", [FIRST, *LATER], indirect=True)
 CLUSTER_INI = ROOT / "tests" / "data" / "compat" / "cluster-v1.ini"
 WRITER = ROOT / "tests" / "compat" / "programs" / "steady_writer.py"
 MASTERS, SERVERS = ("m1", "m2", "m3"), ("c1", "c2", "c3", "c4")
-ROUNDS_BETWEEN = 3  # that every writer must have done before the next daemon is replaced
+ROUNDS_BETWEEN = 3  # rounds that each writer must complete before the next daemon is replaced
 WAIT_S = 60.0
 
 
 @pytest.fixture(scope="module")
 def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder with the source of an earlier release, which all test processes share."""
+    """Return a directory with the source of an earlier release, shared by all test processes."""
     place = tmp_path_factory.getbasetemp()
     tree = (place.parent if "PYTEST_XDIST_WORKER" in os.environ else place) / f"release-{request.param}"
     if tree.exists():
@@ -51,31 +50,31 @@ def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     command = ["git", "archive", request.param, "dfs", ":!dfs/testing"]
     packed = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if packed.returncode:
-        pytest.skip(f"commit {request.param} is not in this clone's history; `git fetch --unshallow` brings it")
+        pytest.skip(f"commit {request.param} is not in this clone; run `git fetch --unshallow`")
     draft = tmp_path_factory.mktemp("release")
     subprocess.run(["tar", "-x", "-C", draft], input=packed.stdout, check=True)
     subprocess.run([sys.executable, "-m", "compileall", "-q", "-s", draft, "-p", tree, draft], check=True)
-    with contextlib.suppress(OSError):  # another process was quicker
+    with contextlib.suppress(OSError):  # another process was first
         draft.rename(tree)
     probe = [sys.executable, "-P", "-c", "import dfs; print(dfs.__file__)"]
     loaded = subprocess.check_output(probe, env={**os.environ, "PYTHONPATH": str(tree)}, text=True)
-    assert loaded.startswith(str(tree)), "the earlier release is not what its daemons would run"
+    assert loaded.startswith(str(tree)), "daemons would not import the earlier release"
     return tree
 
 
 class Upgrade:
-    """A cluster of nodes that are of one release or the other, and its writers."""
+    """A cluster with nodes of mixed releases, and its writer processes."""
 
     def __init__(self, daemons: LocalCluster, launchers: dict[str, tuple[str, ...]], place: Path) -> None:
         self.daemons, self._launchers, self._place = daemons, launchers, place
         self._writers: dict[str, subprocess.Popen[str]] = {}
 
     def start_writer(self, name: str, tree: Path, pause_s: float) -> None:
-        """Let a program work whose library is that of `tree`."""
-        folder = self._place / name
-        folder.mkdir()
+        """Start a writer that uses the library in `tree`."""
+        directory = self._place / name
+        directory.mkdir()
         self._writers[name] = subprocess.Popen(
-            [sys.executable, "-P", WRITER, self.daemons.config.source, f"/{name}", folder, str(pause_s)],
+            [sys.executable, "-P", WRITER, self.daemons.config.source, f"/{name}", directory, str(pause_s)],
             env={**os.environ, "PYTHONPATH": str(tree)},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -83,13 +82,13 @@ class Upgrade:
         )
 
     def start_as(self, name: str, tree: Path) -> None:
-        """Restart a node in good order as one of the release in `tree`."""
+        """Stop a node cleanly and restart it from the source in `tree`."""
         self.daemons.stop(name)
         self._launchers[name] = release(tree, self._launchers[name][2:])
         self.daemons.start(name)
 
     def replace(self, name: str, tree: Path) -> None:
-        """Restart a node as one of the release in `tree`; return when all is well and all writers work."""
+        """Restart a node from `tree`, then wait until the cluster is healthy and all writers make progress."""
         self.start_as(name, tree)
         self.daemons.wait_healthy(Deadline.after(WAIT_S))
         before = {writer: self._rounds(writer) for writer in self._writers}
@@ -99,15 +98,15 @@ class Upgrade:
                 for writer, count in before.items()
             ),
             WAIT_S,
-            f"all writers go on after {name} was replaced",
+            f"all writers make progress after {name} was replaced",
         )
 
     def end_writers(self) -> dict[str, str]:
-        """Let the writers read all they wrote; return what went wrong."""
+        """Make the writers verify their data and exit. Return the output of those that failed."""
         for name in self._writers:
             (self._place / name / "stop").touch()
-        told = {name: writer.communicate(timeout=WAIT_S)[0] for name, writer in self._writers.items()}
-        return {name: text for name, text in told.items() if text or self._writers[name].returncode}
+        output = {name: writer.communicate(timeout=WAIT_S)[0] for name, writer in self._writers.items()}
+        return {name: text for name, text in output.items() if text or self._writers[name].returncode}
 
     def kill_writers(self) -> None:
         for writer in self._writers.values():
@@ -116,7 +115,7 @@ class Upgrade:
                 writer.communicate()
 
     def _rounds(self, writer: str) -> int:
-        with contextlib.suppress(FileNotFoundError, ValueError):  # being written at this moment
+        with contextlib.suppress(FileNotFoundError, ValueError):  # the file is being written
             return int((self._place / writer / "rounds").read_text())
         return 0
 
@@ -125,7 +124,7 @@ class Upgrade:
 def cluster_of(
     tree: Path, place: Path, network: Namespaces | None = None, *, old_clients: bool = False
 ) -> Iterator[Upgrade]:
-    """Run a cluster whose nodes are all of the release in `tree`; each in its namespace when there is a `network`."""
+    """Run a cluster from the source in `tree`. With a `network`, each node has its own namespace."""
     cluster_ini = place / "cluster.ini"
     text = CLUSTER_INI.read_text()
     cluster_ini.write_text(text.replace("[cluster]\n", "[cluster]\nold_clients = yes\n") if old_clients else text)
@@ -153,21 +152,21 @@ def client_of(cluster: Upgrade) -> DfsClient:
 
 
 @of_the_last
-def test_an_upgrade_from_the_last_release_and_back_fails_no_call(earlier: Path, tmp_path: Path) -> None:
+def test_upgrade_from_the_last_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster:
-        check_upgrade_and_way_back(cluster, earlier, pause_s=0.3)
+        check_upgrade_and_rollback(cluster, earlier, pause_s=0.3)
 
 
 @LONG
 @of_all
-def test_an_upgrade_of_hosts_from_any_release_and_back_fails_no_call(earlier: Path, tmp_path: Path) -> None:
+def test_multi_host_upgrade_from_any_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
     if not is_permitted():
-        pytest.skip("hosts of their own need root and network namespaces")
+        pytest.skip("network namespaces require root and iproute2")
     with Namespaces((*MASTERS, *SERVERS)) as network, cluster_of(earlier, tmp_path, network) as cluster:
-        check_upgrade_and_way_back(cluster, earlier, pause_s=0.0)
+        check_upgrade_and_rollback(cluster, earlier, pause_s=0.0)
 
 
-def check_upgrade_and_way_back(cluster: Upgrade, earlier: Path, *, pause_s: float) -> None:
+def check_upgrade_and_rollback(cluster: Upgrade, earlier: Path, *, pause_s: float) -> None:
     cluster.start_writer("old", earlier, pause_s)
     cluster.start_writer("new", ROOT, pause_s)
     with client_of(cluster) as client:
@@ -178,7 +177,9 @@ def check_upgrade_and_way_back(cluster: Upgrade, earlier: Path, *, pause_s: floa
         for number, name in enumerate(order):
             cluster.replace(name, ROOT)
             if number == 0:
-                client.admin.transfer_leadership(name)  # a new leader of old followers: so may an election end
+                client.admin.transfer_leadership(
+                    name
+                )  # an upgraded leader with old followers, as an election may produce
         for number, name in enumerate(reversed(order)):
             cluster.replace(name, earlier)
             if number == len(SERVERS):
@@ -187,27 +188,25 @@ def check_upgrade_and_way_back(cluster: Upgrade, earlier: Path, *, pause_s: floa
 
 
 @of_the_first
-def test_a_master_of_the_first_release_refuses_to_start_once_the_upgrade_is_finished(
-    earlier: Path, tmp_path: Path
-) -> None:
+def test_level_1_master_refuses_to_start_after_finish_upgrade(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster, client_of(cluster) as client:
         client.put(io.BytesIO(b"of then"), "/file")
         for name in cluster.daemons.names:
             cluster.start_as(name, ROOT)
         cluster.daemons.wait_healthy(Deadline.after(WAIT_S))
-        wait_until(lambda: not client.admin.finish_upgrade().missing, WAIT_S, "all nodes are known to follow")
+        wait_until(lambda: not client.admin.finish_upgrade().missing, WAIT_S, "all nodes report the new feature level")
         cluster.start_as("m1", earlier)
-        wait_until(lambda: cluster.daemons.died() == ["m1"], WAIT_S, "the old master ends")
-        assert "upgrade" in cluster.daemons.log_tail("m1"), "it says what to do"
+        wait_until(lambda: cluster.daemons.died() == ["m1"], WAIT_S, "the old master exits")
+        assert "upgrade" in cluster.daemons.log_tail("m1"), "the log must say what to do"
         cluster.start_as("m1", ROOT)
         cluster.daemons.wait_healthy(Deadline.after(WAIT_S))
         assert b"".join(client.read("/file")) == b"of then"
 
 
 @of_the_first
-def test_a_client_of_the_first_release_reads_small_files_that_the_masters_keep(earlier: Path, tmp_path: Path) -> None:
+def test_level_1_client_reads_inline_files(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(ROOT, tmp_path, old_clients=True) as cluster, client_of(cluster) as client:
-        wait_until(lambda: not client.admin.finish_upgrade().missing, WAIT_S, "all nodes are known to follow")
+        wait_until(lambda: not client.admin.finish_upgrade().missing, WAIT_S, "all nodes report the new feature level")
         for number in range(3):
             client.put(io.BytesIO(b"small %d" % number), f"/{number}")
         assert client.cluster_status().space.inline_count == 3
@@ -217,28 +216,26 @@ def test_a_client_of_the_first_release_reads_small_files_that_the_masters_keep(e
             "with DfsClient(ClusterAccess.from_config(load_config(Path(sys.argv[1])))) as client:\n"
             "    print(*(b''.join(client.read(f'/{number}')).decode() for number in range(3)), sep=', ')"
         )
-        of_then = tmp_path / "of-then.ini"  # the first release does not know that key
-        of_then.write_text(cluster.daemons.config.source.read_text().replace("old_clients = yes\n", ""))
-        told = subprocess.check_output(
-            [sys.executable, "-P", "-c", program, of_then],
+        old_ini = tmp_path / "of-then.ini"  # the old release rejects the old_clients key
+        old_ini.write_text(cluster.daemons.config.source.read_text().replace("old_clients = yes\n", ""))
+        output = subprocess.check_output(
+            [sys.executable, "-P", "-c", program, old_ini],
             env={**os.environ, "PYTHONPATH": str(earlier)},
             text=True,
         )
-        assert told == "small 0, small 1, small 2\n"
-        assert client.cluster_status().space.inline_count == 0, "they are on chunk servers now"
+        assert output == "small 0, small 1, small 2\n"
+        assert client.cluster_status().space.inline_count == 0, "the files were moved to chunk servers"
 
 
 @of_the_first
-def test_a_program_of_the_first_release_works_with_todays_library_on_its_old_daemons(
-    earlier: Path, tmp_path: Path
-) -> None:
+def test_current_client_works_with_level_1_daemons(earlier: Path, tmp_path: Path) -> None:
     """Clients may be upgraded before their cluster."""
     programs = ROOT / "tests" / "compat" / "programs"
     with cluster_of(earlier, tmp_path) as cluster, Commands(cluster.daemons.config.source) as dfs:
         check_program_works(dfs, cluster.daemons.config.source, programs / "library_v1.py")
         dfs.do("sync", "-q", programs, "dfs:/synced")
         refused = dfs.run("ln", "-s", "synced", "/link")
-        assert b"dfs doctor" in refused.stderr, "it says what to do"
+        assert b"dfs doctor" in refused.stderr, "the error must say what to do"
         with client_of(cluster) as client:
             client.put(b"12", "/file")
             with pytest.raises(Unsupported, match="dfs admin finish-upgrade"):

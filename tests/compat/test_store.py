@@ -1,4 +1,4 @@
-"""The next archive can be made: today's commands still store all that tests/compat/store.py keeps."""
+"""tests/compat/store.py can still create an archive with the current code."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ import pytest
 from tests.compat.store import store
 
 
-@pytest.mark.skipif(os.environ.get("MUSEUM") != "all", reason="the long variant; MUSEUM=all runs it")
-@pytest.mark.timeout(600)  # it waits until locks are free
-def test_an_archive_is_made_once_and_never_again(tmp_path: Path) -> None:
+@pytest.mark.skipif(os.environ.get("COMPAT") != "all", reason="long test; set COMPAT=all to run it")
+@pytest.mark.timeout(600)  # waits for locks to expire
+def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
     archive = tmp_path / "stored-new.tar.xz"
     store(archive)
     with tarfile.open(archive) as tar:
         names = set(tar.getnames())
-        told = tar.extractfile("./expected.json")
-        assert told is not None
-        seen = json.load(told)
+        output = tar.extractfile("./expected.json")
+        assert output is not None
+        seen = json.load(output)
     assert {"./exported.jsonl", "./killed/cluster.ini", "./clean/cluster.ini"} <= names
     assert seen["killed"]["counts"]["snapshot_count"] == 5
     assert (len(seen["killed"]["quotas"]), len(seen["killed"]["trash"])) == (2, 7)
     assert seen["killed"]["servers"]["c5"] == "drained"
-    with pytest.raises(SystemExit, match="does not change"):
+    with pytest.raises(SystemExit, match="must not change"):
         store(archive)

@@ -1,8 +1,8 @@
-"""What users stored with an earlier release opens, whole, and can be worked with.
+"""Data stored by earlier releases opens intact and can be modified.
 
-Each tests/data/compat/stored-*.tar.xz has clusters as a release left them on its disks: one was killed, with all
-changes in the journal and records in open tails, one was stopped in good order behind a checkpoint. When a format
-changes, tests/compat/store.py makes the next one; the old ones stay for ever.
+Each tests/data/compat/stored-*.tar.xz holds two clusters as a release left them on disk: one killed, with all changes
+in the journal and open tails, and one shut down cleanly after a checkpoint. When a format changes,
+tests/compat/store.py creates the next archive. Old archives are never removed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 
 from dfs.config import load_config
 from dfs.master.export import export_lines, load_export
-from tests.compat.clusters import give_free_ports, running, take_for_original
+from tests.compat.clusters import adopt_as_original, give_free_ports, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.mounted import check_later_program_can_take_over, check_programs_go_on, next_server
 from tests.compat.survey import differences, sha256, survey, tree, with_defaults
@@ -27,18 +27,16 @@ ARCHIVES = sorted((ROOT / "tests" / "data" / "compat").glob("stored-*.tar.xz"))
 
 @pytest.mark.parametrize("state", ["killed", "clean"])
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.name.partition(".")[0])
-def test_what_an_earlier_release_stored_opens_whole_and_is_worked_with(
-    archive: Path, state: str, tmp_path: Path
-) -> None:
+def test_archived_cluster_opens_intact_and_is_writable(archive: Path, state: str, tmp_path: Path) -> None:
     with tarfile.open(archive) as tar:
         members = (one for one in tar if one.name.startswith(f"./{state}") or one.name == "./expected.json")
-        tar.extraction_filter = lambda member, _: member  # it is ours; the mode of the secret must stay
+        tar.extraction_filter = lambda member, _: member  # trusted archive; the secret must keep its mode
         tar.extractall(tmp_path, members)
     expected = json.loads((tmp_path / "expected.json").read_text())[state]
     cluster_ini = tmp_path / state / "cluster.ini"
     give_free_ports(cluster_ini)
-    take_for_original(tmp_path / state / "data")
-    opened = expected.pop("opened", None)  # by a program in a mounted folder, which the first release did not have
+    adopt_as_original(tmp_path / state / "data")
+    opened = expected.pop("opened", None)  # files open on a mount; absent from the first archive
     with Commands(cluster_ini) as dfs, running(cluster_ini), contextlib.ExitStack() as stack:
         config, base, left = load_config(cluster_ini), f"/{state}", tmp_path / state
         folder = stack.enter_context(next_server(config, base, left)) if opened else None
@@ -47,14 +45,14 @@ def test_what_an_earlier_release_stored_opens_whole_and_is_worked_with(
         if folder is not None:
             check_programs_go_on(folder, base, **opened)
             check_later_program_can_take_over(config, left)
-            check_what_comes_back_from_the_trash_is_whole(dfs, tmp_path)
+            check_undelete_is_intact(dfs, tmp_path)
         check_old_files_can_be_changed(dfs, expected["files"])
-        check_old_promises_hold(dfs)
+        check_trash_snapshots_and_quotas(dfs)
 
 
 @pytest.fixture(scope="module")
 def second() -> dict[str, bytes]:
-    """Return what is written down of the second release: what users saw, and the state of the masters."""
+    """Return the expected state and the export from the second archive."""
     with tarfile.open(ARCHIVES[1]) as tar:
         names = ("./expected.json", "./exported.jsonl")
         return {one.name: file.read() for one in tar if one.name in names and (file := tar.extractfile(one))}
@@ -84,27 +82,27 @@ def second() -> dict[str, bytes]:
         "snapshots /small·kept content overwritten",
     ],
 )
-def test_whatever_the_second_release_brought_would_be_missed(second: dict[str, bytes], what: str) -> None:
+def test_loss_of_any_level_2_feature_is_detected(second: dict[str, bytes], what: str) -> None:
     expected, seen = (json.loads(second["./expected.json"])["clean"] for _ in range(2))
     *place, last = what.replace("·", "\0").split()
     lacking = seen
     for key in place:
         lacking = lacking[key.replace("\0", " ")]
-    assert lacking.pop(last), "there is something to be lost"
+    assert lacking.pop(last), "the archive must contain this value"
     assert len(differences(expected, seen)) == 1
 
 
-def test_the_masters_of_the_second_release_had_the_bytes_of_some_small_files(second: dict[str, bytes]) -> None:
+def test_second_archive_contains_inline_files(second: dict[str, bytes]) -> None:
     records = [json.loads(line) for line in second["./exported.jsonl"].splitlines()]
     inline = {record["chunk"] for record in records if record["type"] == "inline"}
     chunks = {one["path"]: one["extents"][0][0] for one in records if one.get("tree") == "live" and one.get("extents")}
-    for folder in ("/small", "/small/later"):  # before the checkpoint and behind it
+    for folder in ("/small", "/small/later"):  # before and after the checkpoint
         assert chunks[f"{folder}/copied"] in inline
         assert chunks[f"{folder}/moved"] not in inline
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.name.partition(".")[0])
-def test_an_export_of_an_earlier_release_is_imported_whole(archive: Path) -> None:
+def test_archived_export_is_imported_completely(archive: Path) -> None:
     with tarfile.open(archive) as tar:
         exported = tar.extractfile("./exported.jsonl")
         assert exported is not None
@@ -114,12 +112,12 @@ def test_an_export_of_an_earlier_release_is_imported_whole(archive: Path) -> Non
     assert len(lines) > 100
     assert len(lines) == len(again)
     for old, new in zip(map(json.loads, lines[1:-1]), map(json.loads, again[1:-1]), strict=True):
-        lost = differences(old, new)  # the first line is about the moment, the last a checksum
-        assert not lost or new["type"] == "writer", "only the life of the state is another one"
+        lost = differences(old, new)  # skips the header (time of the export) and the trailer (checksum)
+        assert not lost or new["type"] == "writer", "only writer records may differ"
 
 
-def check_what_comes_back_from_the_trash_is_whole(dfs: Commands, place: Path) -> None:
-    """Compare it with what was stored in the same way, and is still there."""
+def check_undelete_is_intact(dfs: Commands, place: Path) -> None:
+    """Undelete /gone and compare it with the identical tree /kinds."""
     dfs.do("undelete", "/gone")
     back, there = (tree(dfs, root, place / root[1:]) for root in ("/gone", "/kinds"))
     assert len(there["content"]) > 4
@@ -139,9 +137,9 @@ def check_old_files_can_be_changed(dfs: Commands, files: dict[str, Any]) -> None
     assert sha256(dfs.do("cat", "/sizes/truncated")) == files["/sizes/truncated"]["sha256"], "its source was replaced"
 
 
-def check_old_promises_hold(dfs: Commands) -> None:
+def check_trash_snapshots_and_quotas(dfs: Commands) -> None:
     dfs.do("undelete", "/again")
-    assert dfs.do("cat", "/again") == b"edition 1\n", "the newest of two in the trash"
+    assert dfs.do("cat", "/again") == b"edition 1\n", "the newer of two trash entries"
     dfs.do("snapshot", "restore", "/project", "monday")
     assert dfs.do("cat", "/project/plan") == b"a plan\n"
     assert dfs.run("put", "-p", "-", "/team/1/2/3/4", stdin=b"too many").returncode == 1, "its quota is full"

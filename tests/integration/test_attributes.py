@@ -1,4 +1,4 @@
-"""Are modes, owners, times, links and extended attributes kept, under the names of `os`, and read by older clients?"""
+"""Modes, owners, times, symlinks, extended attributes and holes through the `os`-style library calls."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ def client(cluster: MemoryCluster, request: pytest.FixtureRequest) -> Iterator[D
         yield client
 
 
-def test_the_calls_of_os_work_with_their_arguments(client: DfsClient) -> None:
+def test_os_style_calls_accept_the_same_arguments(client: DfsClient) -> None:
     made = client.put(b"text", "/os/file", parents=True)
     assert (made.mode, made.uid, made.gid) == (0o100644, os.getuid(), os.getgid())
-    assert client.stat("/os").uid == os.getuid(), "a missing directory belongs to whoever needs it"
+    assert client.stat("/os").uid == os.getuid(), "implicit parents belong to the caller"
     client.chmod("/os/file", 0o2750)
     client.chown("/os/file", 7, -1)
     client.utime("/os/file", ns=(0, 1_234_567_890_123_456_789))
@@ -50,7 +50,7 @@ def test_the_calls_of_os_work_with_their_arguments(client: DfsClient) -> None:
     assert listed.mode == status.mode
 
 
-def test_what_a_user_makes_in_whatever_way_is_his(
+def test_new_files_belong_to_the_caller_for_every_write_method(
     client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, number in (("getuid", 1234), ("geteuid", 1234), ("getgid", 77)):
@@ -93,7 +93,7 @@ def test_extended_attributes_follow_the_file(client: DfsClient) -> None:
         client.getxattr("/x/f", "user.a")
 
 
-def test_links_are_followed_by_those_who_read_through_them(client: DfsClient) -> None:
+def test_reads_and_appends_follow_symlinks(client: DfsClient) -> None:
     client.put(b"text", "/l/real/file", parents=True)
     client.symlink("real", "/l/link")
     client.symlink("../link/file", "/l/real/round")
@@ -106,13 +106,13 @@ def test_links_are_followed_by_those_who_read_through_them(client: DfsClient) ->
     assert b"".join(client.read("/l/real/file")) == b"text more, and more"
     assert [entry.path for entry in client.list("/l/link")] == ["file", "round"]
     client.delete("/l/real/round")
-    assert client.exists("/l/real/file"), "only the link went"
+    assert client.exists("/l/real/file"), "only the link was deleted"
     assert client.make_directory("/l/link", parents=True) == client.stat("/l/link")
     with pytest.raises(AlreadyExists):
         client.make_directory("/l/link")
 
 
-def test_links_that_lead_nowhere_are_told(client: DfsClient) -> None:
+def test_symlink_loops_and_dangling_links(client: DfsClient) -> None:
     client.symlink("/n/b", "/a")
     client.make_directory("/n")
     client.symlink("../a", "/n/b")
@@ -122,12 +122,12 @@ def test_links_that_lead_nowhere_are_told(client: DfsClient) -> None:
     with pytest.raises(NotFound):
         client.stat("/n/dangling")
     client.put(b"now", "/n/dangling")
-    assert client.stat("/n/gone").size == 3, "POSIX: writing through a dangling link makes what it names"
+    assert client.stat("/n/gone").size == 3, "POSIX: writing through a dangling link creates its target"
     with pytest.raises(InvalidArgument):
         client.readlink("/n/gone")
 
 
-def test_only_one_makes_an_exclusive_file_and_nobody_empties_it(client: DfsClient) -> None:
+def test_create_file_is_exclusive_and_never_truncates(client: DfsClient) -> None:
     made = client.create_file("/lock", NewAttributes(mode=0o600))
     with pytest.raises(AlreadyExists):
         client.create_file("/lock")
@@ -141,7 +141,7 @@ def test_only_one_makes_an_exclusive_file_and_nobody_empties_it(client: DfsClien
     assert client.stat("/lock").mode == 0o100600
 
 
-def test_a_local_copy_has_what_the_file_has(client: DfsClient, tmp_path: Path) -> None:
+def test_get_follows_a_symlink(client: DfsClient, tmp_path: Path) -> None:
     client.put(b"abc", "/through", attributes=NewAttributes(mode=0o755))
     client.symlink("through", "/way")
     client.get("/way", tmp_path / "there")
@@ -157,7 +157,7 @@ def _with_holes(client: DfsClient, path: str) -> None:
     client.truncate(path, len(HOLED))
 
 
-def test_holes_are_read_as_zeros_by_every_way_of_reading(client: DfsClient, tmp_path: Path) -> None:
+def test_holes_read_as_zeros_with_every_read_method(client: DfsClient, tmp_path: Path) -> None:
     _with_holes(client, "/holes/f")
     assert b"".join(client.read("/holes/f")) == HOLED
     assert b"".join(client.read("/holes/f", offset=4, length=300_002)) == HOLED[4:300_006]
@@ -168,12 +168,12 @@ def test_holes_are_read_as_zeros_by_every_way_of_reading(client: DfsClient, tmp_
         assert file.read() == HOLED
         assert file.read_ranges([(0, 7), (300_000, 20)]) == [HOLED[:7], HOLED[300_000:]]
     (page,) = client.inspection.survey("/holes")
-    assert len(page.chunks) == 2, "what has no chunk cannot be lost"
+    assert len(page.chunks) == 2, "holes have no chunks"
     files = [file for reply in client.locate_many("/holes") for file in reply.files]
-    assert files[0].is_partial, "older clients fetch it by itself, and are told why they cannot"
+    assert files[0].is_partial, "older clients must fetch it separately, which gives them a clear error"
 
 
-def test_a_fetched_file_is_as_sparse_as_the_one_in_the_cluster(client: DfsClient, tmp_path: Path) -> None:
+def test_get_preserves_holes(client: DfsClient, tmp_path: Path) -> None:
     size = 64 * 1024 * 1024
     client.put(b"begin", "/sparse/f", parents=True)
     client.truncate("/sparse/f", size)
@@ -184,7 +184,7 @@ def test_a_fetched_file_is_as_sparse_as_the_one_in_the_cluster(client: DfsClient
     assert crc32c((tmp_path / "f").read_bytes()) == crc32c(b"begin" + bytes(size - 5) + b"end")
 
 
-def test_holes_take_part_in_all_that_moves_no_byte(client: DfsClient) -> None:
+def test_metadata_only_operations_preserve_holes(client: DfsClient) -> None:
     _with_holes(client, "/moved/f")
     client.copy("/moved/f", "/moved/copy")
     client.punch_hole("/moved/copy", 2, 100)
@@ -196,7 +196,7 @@ def test_holes_take_part_in_all_that_moves_no_byte(client: DfsClient) -> None:
     assert b"".join(client.read("/moved/f")) == HOLED + punched + b"!"
 
 
-def test_a_client_that_knows_no_holes_is_told_so(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_client_without_hole_support_gets_unsupported(cluster: MemoryCluster, client: DfsClient) -> None:
     _with_holes(client, "/told/f")
     key, address = cluster.key, cluster.config.masters[0].address
     with Channel.connect(address, key, Deadline.after(10)) as channel, pytest.raises(Unsupported, match="holes"):

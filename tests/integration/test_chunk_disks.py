@@ -1,4 +1,4 @@
-"""Do disks that fill, vanish, are wiped or were copied cost anything but themselves? Real processes and a tmpfs."""
+"""Full, unmounted, wiped and copied disks cause no data loss. Uses real processes and a tmpfs."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WAIT_S = 60.0
 
 
 def run(*command: str) -> str:
-    """Run a command of the system; return "" or its complaint."""
+    """Run a system command. Return "" on success, or its error message."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     except OSError as error:
@@ -39,7 +39,7 @@ def run(*command: str) -> str:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
-    """One master and three chunk servers; the disk of c1 is a tmpfs of its own. No test sees the damage of another."""
+    """A new cluster of one master and three chunk servers, in which the disk of c1 is a small tmpfs."""
     made = ClusterUnderTest(
         tmp_path,
         masters=1,
@@ -49,9 +49,9 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
     )
     disk = disk_of(made, "c1")
     disk.mkdir(parents=True)
-    if complaint := run("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE}", "tmpfs", str(disk)):
+    if error_text := run("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE}", "tmpfs", str(disk)):
         made.close()
-        pytest.skip(f"a tmpfs cannot be mounted here: {complaint}")
+        pytest.skip(f"a tmpfs cannot be mounted here: {error_text}")
     try:
         with made:
             yield made
@@ -60,8 +60,8 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
 
 
 def disk_of(cluster: ClusterUnderTest, name: str) -> Path:
-    (folder,) = cluster.config.chunk_server(name).data_dirs
-    return folder
+    (directory,) = cluster.config.chunk_server(name).data_dirs
+    return directory
 
 
 def servers_named(client: DfsClient, name: str) -> list[ServerStatus]:
@@ -74,21 +74,21 @@ def report_of(client: DfsClient, name: str) -> DiskReport:
     return disk
 
 
-def check_whole(path: Path) -> None:
-    """Assert that a file of a replica is sound from its first to its last byte."""
+def check_intact(path: Path) -> None:
+    """Assert that every block of a replica file matches its checksum."""
     data = path.read_bytes()
     length = data_length(len(data))
     tail = decode_footer(data[length:], length, ChunkHandle(bytes.fromhex(path.name)))
     assert first_bad_block(data[:length], tail.checksums) is None
 
 
-def test_a_disk_that_fills_during_puts_costs_no_put_and_keeps_no_half_chunk(cluster: ClusterUnderTest) -> None:
+def test_full_disk_fails_no_put_and_leaves_no_partial_chunk(cluster: ClusterUnderTest) -> None:
     disk = disk_of(cluster, "c1")
     ballast = disk / "ballast"
-    assert disk.is_mount(), "this test fills a disk: it must be the small one"
+    assert disk.is_mount(), "this test must fill only the tmpfs"
 
     def fill(_size: int) -> None:
-        """Take all that is left of the disk while chunks are on their way to it."""
+        """Fill the disk while chunks are being written to it."""
         with contextlib.suppress(OSError), ballast.open("ab", buffering=0) as file:
             while file.write(bytes(MIB)):
                 pass
@@ -99,21 +99,21 @@ def test_a_disk_that_fills_during_puts_costs_no_put_and_keeps_no_half_chunk(clus
             client.put(io.BytesIO(data), path, progress=fill)
         for path, data in files.items():
             assert b"".join(client.read(path)) == data
-        assert "disk_full" in cluster.log_of("c1"), "a chunk met the full disk"
-        wait_until(lambda: not list((disk / "tmp").iterdir()), WAIT_S, "what was half written is gone")
+        assert "disk_full" in cluster.log_of("c1"), "a write hit the full disk"
+        wait_until(lambda: not list((disk / "tmp").iterdir()), WAIT_S, "partial files are removed")
         fill(0)
-        wait_until(lambda: report_of(client, "c1").state == "full", WAIT_S, "the leader hears of the full disk")
+        wait_until(lambda: report_of(client, "c1").state == "full", WAIT_S, "the leader sees the full disk")
         assert report_of(client, "c2").state == "ok"
         status = cluster.run_cli("status")
         assert status.returncode == 1
         assert f"disk {disk} of chunk server c1 is full" in status.stdout.decode()
         for replica in cluster.replicas("c1"):
-            check_whole(replica.path)
+            check_intact(replica.path)
         ballast.unlink()
-        wait_until(lambda: report_of(client, "c1").state == "ok", WAIT_S, "a disk with room is used again")
+        wait_until(lambda: report_of(client, "c1").state == "ok", WAIT_S, "the disk is usable again")
 
 
-def test_damage_that_no_reader_met_is_found_by_the_scrubber_and_told(cluster: ClusterUnderTest) -> None:
+def test_scrubber_finds_and_reports_corruption(cluster: ClusterUnderTest) -> None:
     data = os.urandom(12 * MIB)
     with cluster.client() as client:
         before = {replica.path for replica in cluster.replicas("c2")}
@@ -125,17 +125,17 @@ def test_damage_that_no_reader_met_is_found_by_the_scrubber_and_told(cluster: Cl
         wait_until(
             lambda: report_of(client, "c2").quarantined_count >= 2,
             WAIT_S,
-            "the leader hears of a flipped and a cut file",
+            "the leader sees two quarantined replicas",
         )
         kept = {path.name.partition(".")[0] for path in (disk_of(cluster, "c2") / "quarantine").iterdir()}
         assert {flipped.name, cut_off.name} <= kept
         wait_until(
-            lambda: f"replica_vanished path={removed}" in cluster.log_of("c2"), WAIT_S, "the removed file is missed"
+            lambda: f"replica_vanished path={removed}" in cluster.log_of("c2"), WAIT_S, "the removed file is detected"
         )
         assert b"".join(client.read("/scrubbed")) == data
 
 
-def test_a_copied_data_directory_is_refused_in_words_and_its_original_goes_on(cluster: ClusterUnderTest) -> None:
+def test_copied_data_directory_is_refused_and_the_original_keeps_running(cluster: ClusterUnderTest) -> None:
     data = os.urandom(8 * MIB)
     with cluster.client() as client:
         client.put(io.BytesIO(data), "/copied")
@@ -144,9 +144,9 @@ def test_a_copied_data_directory_is_refused_in_words_and_its_original_goes_on(cl
         kept = own.with_name("kept")
         own.rename(kept)
         copy_living(copied, own)
-        (own / MOVED_FILE).touch()  # somebody says that the original is gone, and is wrong
+        (own / MOVED_FILE).touch()  # the operator wrongly declares that the original is gone
         cluster.start("c3")
-        wait_until(lambda: "registration_refused" in cluster.log_of("c3"), WAIT_S, "the twin is refused")
+        wait_until(lambda: "registration_refused" in cluster.log_of("c3"), WAIT_S, "the copy is refused")
         (line,) = [line for line in cluster.log_of("c3").splitlines() if "registration_refused" in line][:1]
         for words in ("a data directory was copied", cluster.config.chunk_server("c2").address, "Stop one of them"):
             assert words in line
@@ -163,10 +163,8 @@ def test_a_copied_data_directory_is_refused_in_words_and_its_original_goes_on(cl
 
 
 @pytest.mark.parametrize("are_others_gone", [False, True])
-def test_a_copy_older_than_the_last_records_does_not_end_their_file(
-    cluster: ClusterUnderTest, are_others_gone: bool
-) -> None:
-    """After a power cut, a server whose disk somebody had copied earlier is the first one back."""
+def test_stale_disk_copy_cannot_seal_a_tail(cluster: ClusterUnderTest, are_others_gone: bool) -> None:
+    """After a power failure, the first server to return runs on an older copy of its disk."""
     kept = disk_of(cluster, "c2").with_name("kept")
     with cluster.client() as client:
         appender = client.appender("/log")
@@ -186,22 +184,22 @@ def test_a_copy_older_than_the_last_records_does_not_end_their_file(
         assert asked.returncode, asked.stdout
         return b"the disk of c2 was copied and may lack the last records" in asked.stderr
 
-    for _ in range(2):  # it stays a copy after a restart
+    for _ in range(2):  # the disk is still recognized as a copy after a restart
         cluster.start("c2")
-        wait_until(is_refused, WAIT_S, "the copy answers, and does not decide")
+        wait_until(is_refused, WAIT_S, "the seal is refused because of the copy")
         cluster.kill("c2")
     if are_others_gone:
         cluster.start("c2")
-        wait_until(is_refused, WAIT_S, "the copy answers")
-        told = cluster.run_cli("admin", "seal", "/log", "--discard", "--force")
-        assert (told.returncode, told.stderr) == (0, b"")
+        wait_until(is_refused, WAIT_S, "the seal is refused because of the copy")
+        reported = cluster.run_cli("admin", "seal", "/log", "--discard", "--force")
+        assert (reported.returncode, reported.stderr) == (0, b"")
     else:
         cluster.up()
     with cluster.client() as client:
         assert b"".join(client.read("/log")) == (b"before" if are_others_gone else b"before, after")
 
 
-def test_a_vanished_disk_is_out_and_a_wiped_server_returns_empty_under_its_old_name(cluster: ClusterUnderTest) -> None:
+def test_unmounted_disk_fails_and_a_wiped_server_rejoins_empty(cluster: ClusterUnderTest) -> None:
     data = os.urandom(8 * MIB)
     disk = disk_of(cluster, "c1")
     with cluster.client() as client:
@@ -209,9 +207,9 @@ def test_a_vanished_disk_is_out_and_a_wiped_server_returns_empty_under_its_old_n
         assert cluster.replicas("c1")
         (before,) = servers_named(client, "c1")
         assert run("umount", "-l", str(disk)) == ""
-        wait_until(lambda: report_of(client, "c1").state == "failed", WAIT_S, "the leader hears of the vanished disk")
+        wait_until(lambda: report_of(client, "c1").state == "failed", WAIT_S, "the leader sees the failed disk")
         assert "vanished" in report_of(client, "c1").reason
-        assert list(disk.iterdir()) == [], "nothing was written to where the disk is not mounted"
+        assert list(disk.iterdir()) == [], "nothing may be written to the bare mount point"
         assert b"".join(client.read("/before")) == data
         client.put(io.BytesIO(data), "/meanwhile")
         cluster.kill("c1")
@@ -223,10 +221,10 @@ def test_a_vanished_disk_is_out_and_a_wiped_server_returns_empty_under_its_old_n
             has_reported = [server.state != "dead" for server in found.values() if server.disks] == [True]
             return has_reported and (old is None or old.state == "dead")
 
-        wait_until(is_back, WAIT_S, "the server is back as another one, and the old one is dead")
+        wait_until(is_back, WAIT_S, "the server has a new ID and the old ID is dead")
         assert cluster.log_of("c1").count("new_chunk_server") == 2
         assert (disk / IDENTITY_FILE).exists()
         client.put(io.BytesIO(data), "/after")
         for path in ("/before", "/meanwhile", "/after"):
             assert b"".join(client.read(path)) == data
-        assert cluster.replicas("c1"), "it takes new chunks"
+        assert cluster.replicas("c1"), "the server accepts new chunks"

@@ -1,4 +1,4 @@
-"""Do bytes survive the death of chunk servers in the middle of transfers? Real processes, kill -9."""
+"""No data is lost when chunk servers die during transfers. Uses real processes and kill -9."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTes
 
 @pytest.fixture
 def cluster(shared: ClusterUnderTest) -> ClusterUnderTest:
-    """Return the cluster of all tests here, whole again whatever the last one did; each has paths of its own."""
+    """Return the shared cluster with all nodes running again. Each test uses its own paths."""
     for name in shared.local.pids():
         shared.kill(name, signal.SIGCONT)
     shared.up()
@@ -33,7 +33,7 @@ def cluster(shared: ClusterUnderTest) -> ClusterUnderTest:
 
 
 class KillAt:
-    """A progress callback that runs `action` once, when `size` bytes have moved."""
+    """A progress callback that runs `action` once, after `size` bytes were transferred."""
 
     def __init__(self, size: int, action: object) -> None:
         self._left = size
@@ -52,7 +52,7 @@ class KillAt:
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
-def test_a_chunk_server_lost_during_put_costs_no_byte(
+def test_put_survives_the_loss_of_a_chunk_server(
     cluster: ClusterUnderTest, tmp_path: Path, how: signal.Signals
 ) -> None:
     source = tmp_path / "source"
@@ -65,7 +65,7 @@ def test_a_chunk_server_lost_during_put_costs_no_byte(
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
-def test_a_chunk_server_lost_during_get_costs_no_byte(
+def test_get_survives_the_loss_of_a_chunk_server(
     cluster: ClusterUnderTest, tmp_path: Path, how: signal.Signals
 ) -> None:
     content = os.urandom(SIZE)
@@ -79,7 +79,7 @@ def test_a_chunk_server_lost_during_get_costs_no_byte(
     assert [path.name for path in tmp_path.iterdir() if "part" in path.name] == []
 
 
-def test_two_of_four_chunk_servers_dead_still_read_everything(cluster: ClusterUnderTest) -> None:
+def test_reads_survive_two_of_four_chunk_servers_dead(cluster: ClusterUnderTest) -> None:
     content = os.urandom(24 << 20)
     with cluster.client() as client:
         client.put(io.BytesIO(content), "/two-dead")
@@ -101,7 +101,7 @@ def test_a_restarted_chunk_server_serves_its_chunks_again(cluster: ClusterUnderT
 
 
 def test_a_flipped_byte_on_disk_is_never_served(cluster: ClusterUnderTest) -> None:
-    """One replica of each chunk is damaged; the reader gets the right bytes and the bad replica is quarantined."""
+    """The replicas on one server are corrupt, and reads still return the correct data."""
     content = os.urandom(12 << 20)
     with cluster.client() as client:
         client.put(io.BytesIO(content), "/damaged")
@@ -109,6 +109,6 @@ def test_a_flipped_byte_on_disk_is_never_served(cluster: ClusterUnderTest) -> No
         for replica in cluster.replicas("c1"):
             replica.damage()
             damaged += 1
-        for _ in range(6):  # whichever replica is asked first
+        for _ in range(6):  # repeat, so that each replica is tried first at some point
             assert b"".join(client.read("/damaged")) == content
     assert damaged > 0

@@ -1,4 +1,4 @@
-"""Does a client find the leader among dead, paused, foreign and leaderless masters? Scripted ones on real sockets."""
+"""Leader discovery among dead, paused, foreign and leaderless masters. Uses scripted masters on real sockets."""
 
 from __future__ import annotations
 
@@ -47,15 +47,15 @@ from dfs.net.parts import CallId, MasterStatus
 KEY = ClusterKey.from_secret(b"s" * 32, "test")
 OTHER_KEY = ClusterKey.from_secret(b"x" * 32, "test")
 PONG = Pong("m", "master", "1")
-SHORT_S = 1.0  # for what ends at its deadline: long enough for a busy machine to get there
+SHORT_S = 1.0  # for calls that are expected to time out; long enough for a busy machine
 
 
 class ScriptedMaster:
-    """Answers what `script` says: a message, an error to send, or None for silence; `HangUp` closes the connection."""
+    """A fake master. `script` returns a reply, an error, or None for no reply, or raises `HangUp` to disconnect."""
 
     def __init__(self, script: Callable[[Message], Message | DfsError | None], key: ClusterKey = KEY) -> None:
         self.script = script
-        self.heard: list[Message] = []
+        self.requests: list[Message] = []
         listener = Listener.bind("127.0.0.1:0")
         self.address = listener.address
         self._stop = threading.Event()
@@ -66,7 +66,7 @@ class ScriptedMaster:
     def _serve(self, channel: Channel) -> None:
         while True:
             received = channel.receive(Deadline.after(30))
-            self.heard.append(received.message)
+            self.requests.append(received.message)
             try:
                 answer = self.script(received.message)
             except HangUp:
@@ -84,7 +84,7 @@ class ScriptedMaster:
 
 
 class HangUp(Exception):
-    """The master dies before it answers."""
+    """Makes the fake master close the connection without a reply."""
 
 
 class Cluster:
@@ -98,14 +98,14 @@ class Cluster:
         return self.started[-1]
 
     def dead_address(self) -> str:
-        """Return an address where nobody listens, nor will while the test lasts."""
+        """Return an address that refuses connections for the rest of the test."""
         held = socket.socket()
         self._held.append(held)
         held.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{held.getsockname()[1]}"
 
     def masters(self, *addresses: str, attempt_timeout_s: float = 60.0, unreachable_grace_s: float = 0.2) -> Masters:
-        """`attempt_timeout_s` is short where a master is silent; all others have time on a busy machine."""
+        """Return a `Masters` client. Only tests with an unresponsive master need a short `attempt_timeout_s`."""
         self.pools.append(ChannelPool(KEY))
         return Masters(
             "test",
@@ -126,7 +126,7 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    """Who is silent here is so after the greeting, and never when asked who leads: neither needs a short patience."""
+    """Use long discovery timeouts: the fake masters always complete the handshake and answer status requests."""
     monkeypatch.setattr(discovery, "CONNECT_TIMEOUT_S", 60.0)
     monkeypatch.setattr(discovery, "OPINION_TIMEOUT_S", 60.0)
     running = Cluster()
@@ -150,7 +150,7 @@ def points_to(address: str) -> Callable[[Message], DfsError]:
     return lambda _: NotLeader("not me", leader=address)
 
 
-# --- finding ------------------------------------------------------------------------------------------------
+# --- discovery ----------------------------------------------------------------------------------------------
 
 
 def test_one_reachable_follower_is_enough_to_find_the_leader(cluster: Cluster) -> None:
@@ -161,51 +161,51 @@ def test_one_reachable_follower_is_enough_to_find_the_leader(cluster: Cluster) -
     assert leader.address in masters.addresses
 
 
-def test_the_leader_is_remembered(cluster: Cluster) -> None:
+def test_the_leader_is_cached(cluster: Cluster) -> None:
     leader = cluster.start(lambda _: PONG)
     follower = cluster.start(points_to(leader.address))
     masters = cluster.masters(follower.address, leader.address)
     for _ in range(5):
         ping(masters)
-    assert len(follower.heard) == 1
-    assert len(leader.heard) == 5
+    assert len(follower.requests) == 1
+    assert len(leader.requests) == 5
 
 
-def test_masters_that_point_at_each_other_do_not_trap_a_client(cluster: Cluster) -> None:
+def test_redirect_loop_is_bounded(cluster: Cluster) -> None:
     first = cluster.start(lambda _: NotLeader("not me", leader=second.address))
     second = cluster.start(points_to(first.address))
     with pytest.raises(NoQuorum):
         ping(cluster.masters(first.address, second.address), timeout_s=SHORT_S)
-    assert len(first.heard) < 30
+    assert len(first.requests) < 30
 
 
-def test_an_election_is_waited_for(cluster: Cluster) -> None:
+def test_client_waits_for_an_election(cluster: Cluster) -> None:
     answers: Iterator[Message | DfsError] = iter([NoQuorum("no leader"), NotLeader("not me"), PONG])
     master = cluster.start(lambda _: next(answers))
     assert ping(cluster.masters(master.address)) == PONG
 
 
-def test_a_silent_leader_costs_one_attempt_and_not_the_whole_time(cluster: Cluster) -> None:
+def test_unresponsive_leader_costs_only_one_attempt(cluster: Cluster) -> None:
     paused = cluster.start(lambda _: None)
     leader = cluster.start(lambda _: PONG)
     masters = cluster.masters(paused.address, leader.address, attempt_timeout_s=2 * SHORT_S)
     assert ping(masters) == PONG
-    assert len(paused.heard) == 1
+    assert len(paused.requests) == 1
     for _ in range(3):
         ping(masters)
-    assert len(paused.heard) == 1
+    assert len(paused.requests) == 1
 
 
-def test_a_leader_that_is_slow_gets_more_time_when_asked_again(cluster: Cluster) -> None:
+def test_slow_leader_gets_a_longer_timeout_on_retry(cluster: Cluster) -> None:
     def slowly(_: Message) -> Message:
-        time.sleep(0.5)
+        time.sleep(0.5)  # simulated latency, longer than the first attempt's timeout
         return PONG
 
     master = cluster.start(slowly)
     assert ping(cluster.masters(master.address, attempt_timeout_s=0.2)) == PONG
 
 
-def test_a_kept_connection_that_died_is_replaced(cluster: Cluster) -> None:
+def test_dead_pooled_connection_is_replaced(cluster: Cluster) -> None:
     master = cluster.start(lambda _: PONG)
     masters = cluster.masters(master.address)
     ping(masters)
@@ -216,10 +216,10 @@ def test_a_kept_connection_that_died_is_replaced(cluster: Cluster) -> None:
     assert ping(masters) == PONG
 
 
-# --- failing --------------------------------------------------------------------------------------------------
+# --- errors -------------------------------------------------------------------------------------------------
 
 
-def test_masters_that_cannot_be_reached_are_all_named(cluster: Cluster) -> None:
+def test_error_names_every_unreachable_master(cluster: Cluster) -> None:
     addresses = [cluster.dead_address() for _ in range(3)]
     with pytest.raises(ConnectionFailed) as caught:
         ping(cluster.masters(*addresses), timeout_s=30)
@@ -227,7 +227,7 @@ def test_masters_that_cannot_be_reached_are_all_named(cluster: Cluster) -> None:
     assert len(caught.value.message) <= 250
 
 
-def test_no_leader_until_the_deadline_tells_who_said_what_and_how_many_are_needed(cluster: Cluster) -> None:
+def test_no_quorum_error_reports_the_state_of_each_master(cluster: Cluster) -> None:
     alone = cluster.start(lambda _: NotLeader("I follow nobody"))
     gone = cluster.dead_address()
     with pytest.raises(NoQuorum) as caught:
@@ -237,69 +237,69 @@ def test_no_leader_until_the_deadline_tells_who_said_what_and_how_many_are_neede
     assert len(caught.value.message) <= 250
 
 
-def test_a_call_leaves_a_silent_leader_as_soon_as_another_master_leads(cluster: Cluster) -> None:
+def test_call_abandons_an_unresponsive_leader_after_a_new_election(cluster: Cluster) -> None:
     is_elected = threading.Event()
     paused = cluster.start(lambda _: None)
 
     def answer(message: Message) -> Message | DfsError:
         if isinstance(message, GetMasterStatus):
             status = GetMasterStatusReply(status_of("leader" if is_elected.is_set() else "follower"), "test")
-            is_elected.set()  # in time for the next question
+            is_elected.set()  # the next status request sees the new leader
             return status
         return PONG if is_elected.is_set() else NotLeader("not me", leader=paused.address)
 
     new_leader = cluster.start(answer)
     masters = cluster.masters(paused.address, new_leader.address, attempt_timeout_s=6.0)
     assert ping(masters, timeout_s=60.0) == PONG
-    asked = [type(message) for message in new_leader.heard]
-    assert asked == [GetMasterStatus, GetMasterStatus, Ping], "it was asked twice, after a quarter of the time each"
-    assert [type(message) for message in paused.heard] == [Ping]
+    asked = [type(message) for message in new_leader.requests]
+    assert asked == [GetMasterStatus, GetMasterStatus, Ping], "two status probes, each after a quarter of the timeout"
+    assert [type(message) for message in paused.requests] == [Ping]
 
 
-def test_a_slow_leader_is_asked_once_while_nobody_else_leads(cluster: Cluster) -> None:
-    was_doubted = threading.Event()
+def test_call_to_a_slow_leader_is_not_resent_without_a_new_leader(cluster: Cluster) -> None:
+    was_probed = threading.Event()
 
     def answer_late(_: Message) -> Message:
-        assert was_doubted.wait(60)
+        assert was_probed.wait(60)
         return PONG
 
     def follow(message: Message) -> Message | DfsError:
-        assert isinstance(message, GetMasterStatus), "the call itself goes nowhere else"
-        was_doubted.set()
+        assert isinstance(message, GetMasterStatus), "the call must not be sent to a follower"
+        was_probed.set()
         return GetMasterStatusReply(status_of("follower"), "test")
 
     slow = cluster.start(answer_late)
     follower = cluster.start(follow)
     assert ping(cluster.masters(slow.address, follower.address, attempt_timeout_s=4.0), timeout_s=60.0) == PONG
-    assert [type(message) for message in slow.heard] == [Ping]
+    assert [type(message) for message in slow.requests] == [Ping]
 
 
-def test_a_silent_master_is_said_to_be_silent_for_the_time_it_had(cluster: Cluster) -> None:
+def test_error_reports_how_long_the_master_was_unresponsive(cluster: Cluster) -> None:
     master = cluster.start(lambda _: None)
     with pytest.raises(ConnectionFailed, match=r"no answer within (0\.\d+|1) s"):
         ping(cluster.masters(master.address), timeout_s=SHORT_S)
 
 
-def test_a_wrong_secret_is_said_at_once(cluster: Cluster) -> None:
+def test_wrong_secret_fails_immediately(cluster: Cluster) -> None:
     master = cluster.start(lambda _: PONG, OTHER_KEY)
     with pytest.raises(AuthenticationFailed):
         ping(cluster.masters(master.address, cluster.dead_address()), timeout_s=60)
 
 
-def test_one_master_of_a_foreign_secret_does_not_hide_the_others(cluster: Cluster) -> None:
+def test_master_with_another_secret_does_not_hide_the_others(cluster: Cluster) -> None:
     foreign = cluster.start(lambda _: PONG, OTHER_KEY)
     leader = cluster.start(lambda _: PONG)
     assert ping(cluster.masters(foreign.address, leader.address)) == PONG
 
 
-def test_the_leader_s_final_error_is_handed_out_at_once(cluster: Cluster) -> None:
+def test_permanent_error_is_not_retried(cluster: Cluster) -> None:
     leader = cluster.start(lambda _: NotFound("/x is not there"))
     with pytest.raises(NotFound):
         cluster.masters(leader.address).call(Stat("/x"), StatReply, Deadline.after(60))
-    assert len(leader.heard) == 1
+    assert len(leader.requests) == 1
 
 
-def test_an_overloaded_leader_is_asked_again_and_its_word_is_the_error_at_the_end(cluster: Cluster) -> None:
+def test_overloaded_leader_is_retried_and_its_last_error_is_raised(cluster: Cluster) -> None:
     answers: Iterator[Message | DfsError] = iter([Overloaded("later"), PONG])
     leader = cluster.start(lambda _: next(answers))
     assert ping(cluster.masters(leader.address)) == PONG
@@ -308,14 +308,14 @@ def test_an_overloaded_leader_is_asked_again_and_its_word_is_the_error_at_the_en
         ping(cluster.masters(leader.address), timeout_s=SHORT_S)
 
 
-def test_an_impatient_call_hands_out_what_a_patient_one_waits_for(cluster: Cluster) -> None:
+def test_call_without_retries_raises_a_transient_error(cluster: Cluster) -> None:
     leader = cluster.start(lambda _: NotEnoughServers("no server"))
     with pytest.raises(NotEnoughServers):
         cluster.masters(leader.address).call(Ping(), Pong, Deadline.after(60), is_patient=False)
-    assert len(leader.heard) == 1
+    assert len(leader.requests) == 1
 
 
-def test_a_closed_client_says_so_at_once(cluster: Cluster) -> None:
+def test_closed_client_fails_immediately(cluster: Cluster) -> None:
     leader = cluster.start(lambda _: PONG)
     masters = cluster.masters(leader.address)
     ping(masters)
@@ -327,8 +327,8 @@ def test_a_closed_client_says_so_at_once(cluster: Cluster) -> None:
 # --- exactly once -----------------------------------------------------------------------------------------------
 
 
-def calls_heard(*masters: ScriptedMaster) -> set[CallId]:
-    return {message.call for master in masters for message in master.heard if isinstance(message, MakeDirectory)}
+def received_call_ids(*masters: ScriptedMaster) -> set[CallId]:
+    return {message.call for master in masters for message in master.requests if isinstance(message, MakeDirectory)}
 
 
 def test_a_call_whose_reply_was_lost_is_resent_under_the_same_id(cluster: Cluster) -> None:
@@ -341,29 +341,29 @@ def test_a_call_whose_reply_was_lost_is_resent_under_the_same_id(cluster: Cluste
 
     leader = cluster.start(script)
     assert make(cluster.masters(leader.address)) == Done()
-    assert len(leader.heard) == 3
-    assert len(calls_heard(leader)) == 1
+    assert len(leader.requests) == 3
+    assert len(received_call_ids(leader)) == 1
 
 
 def test_a_call_to_a_paused_leader_goes_to_the_next_one_under_the_same_id(cluster: Cluster) -> None:
     paused = cluster.start(lambda _: None)
     new_leader = cluster.start(lambda _: Done())
     assert make(cluster.masters(paused.address, new_leader.address, attempt_timeout_s=SHORT_S)) == Done()
-    assert len(calls_heard(paused, new_leader)) == 1
+    assert len(received_call_ids(paused, new_leader)) == 1
 
 
-def test_an_unknown_outcome_is_asked_for_again_under_the_same_id(cluster: Cluster) -> None:
+def test_unknown_outcome_is_retried_under_the_same_id(cluster: Cluster) -> None:
     replies: Iterator[Message | DfsError] = iter(
         [OutcomeUnknown("?"), NotLeader("election"), AlreadyExists("the first")]
     )
     leader = cluster.start(lambda _: next(replies))
     with pytest.raises(AlreadyExists):
         make(cluster.masters(leader.address))
-    assert len(leader.heard) == 3
-    assert len(calls_heard(leader)) == 1
+    assert len(leader.requests) == 3
+    assert len(received_call_ids(leader)) == 1
 
 
-def test_a_change_that_never_got_an_answer_may_have_happened(cluster: Cluster) -> None:
+def test_unanswered_mutation_is_reported_as_indeterminate(cluster: Cluster) -> None:
     master = cluster.start(lambda _: None)
     with pytest.raises(DeadlineExceeded, match="may or may not have been applied") as caught:
         make(cluster.masters(master.address), timeout_s=SHORT_S)
@@ -371,20 +371,20 @@ def test_a_change_that_never_got_an_answer_may_have_happened(cluster: Cluster) -
     assert master.address in caught.value.message
 
 
-def test_a_change_that_every_master_refused_did_not_happen(cluster: Cluster) -> None:
+def test_mutation_refused_by_every_master_raises_no_quorum(cluster: Cluster) -> None:
     master = cluster.start(lambda _: NotLeader("not me"))
     with pytest.raises(NoQuorum):
         make(cluster.masters(master.address), timeout_s=SHORT_S)
 
 
-def test_an_unanswered_change_is_not_sent_again_when_its_session_may_be_forgotten(
+def test_mutation_is_not_resent_after_its_session_may_have_expired(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = [0.0]
     monkeypatch.setattr("dfs.client.rpc.masters.boot_s", lambda: now_s[0])
 
     def sleeps(_: Message) -> Message:
-        now_s[0] += 2 * 3600.0  # the client's computer sleeps before the reply arrives
+        now_s[0] += 2 * 3600.0  # the client's host is suspended before the reply arrives
         raise HangUp
 
     master = cluster.start(sleeps)
@@ -392,4 +392,4 @@ def test_an_unanswered_change_is_not_sent_again_when_its_session_may_be_forgotte
     with pytest.raises(DeadlineExceeded) as caught:
         make(masters, timeout_s=30.0)
     assert caught.value.may_have_happened
-    assert len(master.heard) == 1
+    assert len(master.requests) == 1

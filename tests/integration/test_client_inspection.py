@@ -1,4 +1,4 @@
-"""Does a verification tell replicas that are damaged, gone, or on a server that does not answer from good ones?"""
+"""Verification distinguishes good replicas from corrupt, missing and unreachable ones."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dfs.errors import NotFound
 from tests.support.in_process.cluster import MemoryCluster
 
 
-def test_every_replica_is_verified_where_it_lies(tmp_path: Path) -> None:
+def test_verify_checks_every_replica_on_its_server(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path, chunk_servers=4) as cluster, cluster.client() as client:
         for name in ("a", "b", "c"):
             client.put(io.BytesIO(name.encode() * 1000), f"/d/{name}", parents=True)
@@ -38,7 +38,7 @@ def test_every_replica_is_verified_where_it_lies(tmp_path: Path) -> None:
         assert all(server == down.store.server_id for (_, server), f in found.items() if f is Finding.UNASKED)
 
 
-def test_a_replica_that_went_in_good_order_meanwhile_is_no_finding(tmp_path: Path) -> None:
+def test_replica_of_a_concurrently_deleted_file_is_not_reported(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
         client.put(io.BytesIO(b"x" * 1000), "/f")
         (page,) = client.inspection.survey("/f", with_tokens=True)
@@ -48,7 +48,7 @@ def test_a_replica_that_went_in_good_order_meanwhile_is_no_finding(tmp_path: Pat
         assert client.inspection.verify("/f", page) == {}
 
 
-def test_a_survey_ends_where_its_root_is_deleted_under_it(tmp_path: Path) -> None:
+def test_survey_ends_when_its_root_is_deleted(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
         for name in ("a", "b", "c"):
             client.touch(f"/{name}") if name == "c" else client.make_directory(f"/d/{name}", parents=True)
@@ -60,7 +60,7 @@ def test_a_survey_ends_where_its_root_is_deleted_under_it(tmp_path: Path) -> Non
             next(client.inspection.survey("/d"))
 
 
-def test_nodes_tell_their_names_versions_and_clocks(tmp_path: Path) -> None:
+def test_ping_reports_name_role_and_clock(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path, masters=3) as cluster, cluster.client() as client:
         addresses = [cluster.config.masters[0].address, cluster.chunk_servers[0].address, "127.0.0.1:1"]
         master, chunk, nobody = client.inspection.ping(addresses, 10.0)
@@ -68,4 +68,4 @@ def test_nodes_tell_their_names_versions_and_clocks(tmp_path: Path) -> None:
         assert nobody.error is not None
         for answer in (master, chunk):
             assert answer.clock_offset_s is not None
-            assert abs(answer.clock_offset_s) <= answer.clock_error_s + 1.0  # one machine, one clock
+            assert abs(answer.clock_offset_s) <= answer.clock_error_s + 1.0  # same host, same clock

@@ -1,4 +1,4 @@
-"""Do many small files that share chunks come back, each by itself? A cluster in memory, on real sockets."""
+"""Small files packed into shared chunks can be read and fail individually. Uses an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def client(cluster: MemoryCluster) -> Iterator[DfsClient]:
 
 
 class Outcomes:
-    """What the events told."""
+    """Collects the pack and unpack events."""
 
     def __init__(self) -> None:
         self.stored: dict[str, int] = {}
@@ -68,23 +68,23 @@ class Outcomes:
         )
 
 
-def tree(folder: Path, count: int, seed: int) -> dict[str, bytes]:
-    """Make local files; return their content by relative path."""
+def tree(directory: Path, count: int, seed: int) -> dict[str, bytes]:
+    """Create local files and return their content by relative path."""
     rng = random.Random(seed)
     made: dict[str, bytes] = {}
     for number in range(count):
         size = rng.choice([0, 1, 100, 4096, 4096, 65536, rng.randrange(200_000)])
         name = f"d{number % 7}/e{number % 3}/f{number}"
-        path = folder / name
+        path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         made[name] = rng.randbytes(size)
         path.write_bytes(made[name])
     return made
 
 
-def put_tree(client: DfsClient, folder: Path, names: list[str], root: str, **options: bool) -> Outcomes:
+def put_tree(client: DfsClient, directory: Path, names: list[str], root: str, **options: bool) -> Outcomes:
     outcomes = Outcomes()
-    items = (PackItem(folder / name, f"{root}/{name}") for name in names)
+    items = (PackItem(directory / name, f"{root}/{name}") for name in names)
     client.put_many(items, outcomes.pack_events(), parents=True, **options)
     return outcomes
 
@@ -113,7 +113,7 @@ def get_tree(
     return got, outcomes
 
 
-def test_a_tree_of_small_files_shares_chunks_and_comes_back_whole(client: DfsClient, tmp_path: Path) -> None:
+def test_packed_tree_shares_chunks_and_round_trips(client: DfsClient, tmp_path: Path) -> None:
     made = tree(tmp_path / "tree", 300, 1)
     before = client.cluster_status().space.chunk_count
     outcomes = put_tree(client, tmp_path / "tree", list(made), "/packed")
@@ -123,31 +123,31 @@ def test_a_tree_of_small_files_shares_chunks_and_comes_back_whole(client: DfsCli
     got, fetched = get_tree(client, "/packed", tmp_path / "back")
     assert got == made
     assert len(fetched.stored) == len(made)
-    for name in list(made)[::29]:  # each is a file like any other
+    for name in list(made)[::29]:  # a packed file behaves like any other
         assert b"".join(client.read(f"/packed/{name}")) == made[name]
         assert client.stat(f"/packed/{name}").size == len(made[name])
     client.delete("/packed", recursive=True, skip_trash=True)
-    assert client.cluster_status().space.chunk_count == before, "chunks go with their last file"
+    assert client.cluster_status().space.chunk_count == before, "a chunk is freed with its last file"
 
 
-def test_each_file_of_a_pack_fails_by_itself(client: DfsClient, tmp_path: Path) -> None:
-    folder = tmp_path / "tree"
-    made = tree(folder, 20, 2)
+def test_files_of_a_pack_fail_independently(client: DfsClient, tmp_path: Path) -> None:
+    directory = tmp_path / "tree"
+    made = tree(directory, 20, 2)
     names = list(made)
-    put_tree(client, folder, names[:1], "/own")
+    put_tree(client, directory, names[:1], "/own")
     client.make_directory(f"/own/{names[1]}", parents=True)
-    (folder / names[2]).unlink()
-    (folder / "large").write_bytes(bytes(PACKED_FILE_SIZE_MAX + 1))
-    special = [name for name in ("large", "/proc/self/status") if Path(folder / name).exists()]
-    outcomes = put_tree(client, folder, [*names, *special], "/own")
+    (directory / names[2]).unlink()
+    (directory / "large").write_bytes(bytes(PACKED_FILE_SIZE_MAX + 1))
+    special = [name for name in ("large", "/proc/self/status") if Path(directory / name).exists()]
+    outcomes = put_tree(client, directory, [*names, *special], "/own")
     assert {path: type(error) for path, error in outcomes.failed.items()} == {
         f"/own/{names[0]}": AlreadyExists,
         f"/own/{names[1]}": IsADirectory,
         f"/own/{names[2]}": NotFound,
     }
     assert set(outcomes.stored) == {f"/own/{name}" for name in names[3:]}
-    assert len(outcomes.left) == len(special), "a large one, and one of /proc that claims to be empty"
-    replaced = put_tree(client, folder, names[:1], "/own", overwrite=True)
+    assert len(outcomes.left) == len(special), "a large file, and a /proc file that reports size 0"
+    replaced = put_tree(client, directory, names[:1], "/own", overwrite=True)
     assert (len(replaced.stored), replaced.failed) == (1, {})
 
 
@@ -173,7 +173,7 @@ def test_file_that_changes_while_it_is_read_is_not_stored(
     assert got == {name: made[name] for name in names[1:]}
 
 
-def test_error_that_every_file_would_meet_ends_the_run(client: DfsClient, tmp_path: Path) -> None:
+def test_exception_from_a_callback_or_the_input_aborts_the_batch(client: DfsClient, tmp_path: Path) -> None:
     made = tree(tmp_path / "tree", 10, 4)
 
     def failed(_item: PackItem, error: DfsError) -> None:
@@ -186,15 +186,13 @@ def test_error_that_every_file_would_meet_ends_the_run(client: DfsClient, tmp_pa
 
     def interrupted() -> Iterator[PackItem]:
         yield items[0]
-        raise NoQuorum("nobody leads")
+        raise NoQuorum("no leader")
 
     with pytest.raises(NoQuorum):
         client.put_many(interrupted(), events, parents=True)
 
 
-def test_files_replaced_between_locating_and_reading_come_as_they_were_or_are_left_over(
-    client: DfsClient, tmp_path: Path
-) -> None:
+def test_files_replaced_after_locate_are_read_in_the_old_version_or_skipped(client: DfsClient, tmp_path: Path) -> None:
     made = tree(tmp_path / "tree", 30, 5)
     put_tree(client, tmp_path / "tree", list(made), "/replaced")
 
@@ -208,7 +206,9 @@ def test_files_replaced_between_locating_and_reading_come_as_they_were_or_are_le
     assert len(got) + len(outcomes.left) == len(made)
 
 
-def test_damaged_and_missing_replicas_cost_no_file(cluster: MemoryCluster, client: DfsClient, tmp_path: Path) -> None:
+def test_unpack_survives_corrupt_and_missing_replicas(
+    cluster: MemoryCluster, client: DfsClient, tmp_path: Path
+) -> None:
     made = tree(tmp_path / "tree", 60, 7)
     put_tree(client, tmp_path / "tree", list(made), "/damaged")
     page = next(client.locate_many("/damaged"))
@@ -219,7 +219,7 @@ def test_damaged_and_missing_replicas_cost_no_file(cluster: MemoryCluster, clien
     got, outcomes = get_tree(client, "/damaged", tmp_path / "back")
     assert got == made
     assert (outcomes.failed, outcomes.left) == ({}, [])
-    for chunk in page.chunks:  # and without any replica they are left to an ordinary get, which says why
+    for chunk in page.chunks:  # with no replica left, files fall back to a regular get, which reports the error
         for index in chunk.replicas:
             cluster.chunk_server(page.servers[index].name).store.delete(chunk.handle)
     got, outcomes = get_tree(client, "/damaged", tmp_path / "back2")
@@ -240,7 +240,7 @@ def test_local_file_that_exists_is_not_replaced(client: DfsClient, tmp_path: Pat
     assert [type(error) for error in outcomes.failed.values()] == [AlreadyExists]
 
 
-def test_file_that_grows_is_left_to_an_ordinary_get_and_sealed_before_it_is_replaced(
+def test_file_with_an_open_tail_is_not_unpacked_and_is_sealed_before_replacement(
     client: DfsClient, tmp_path: Path
 ) -> None:
     made = tree(tmp_path / "tree", 5, 11)
@@ -256,13 +256,13 @@ def test_file_that_grows_is_left_to_an_ordinary_get_and_sealed_before_it_is_repl
     assert got == made
 
 
-# --- giving space back ----------------------------------------------------------------------------------------
+# --- reclaiming space ---------------------------------------------------------------------------------------
 
 
-def thinned(client: DfsClient, folder: Path, root: str, seed: int) -> dict[str, bytes]:
-    """Store a tree and delete four of five files; return the content of the others."""
-    made = tree(folder, 250, seed)
-    put_tree(client, folder, list(made), root)
+def thinned(client: DfsClient, directory: Path, root: str, seed: int) -> dict[str, bytes]:
+    """Store a tree and delete four out of five files. Return the content of the rest."""
+    made = tree(directory, 250, seed)
+    put_tree(client, directory, list(made), root)
     names = sorted(made)
     for name in names[:]:
         if names.index(name) % 5:
@@ -270,7 +270,7 @@ def thinned(client: DfsClient, folder: Path, root: str, seed: int) -> dict[str, 
     return {name: made[name] for index, name in enumerate(names) if not index % 5}
 
 
-def test_repack_gives_the_space_of_deleted_files_back(client: DfsClient, tmp_path: Path) -> None:
+def test_repack_reclaims_the_space_of_deleted_files(client: DfsClient, tmp_path: Path) -> None:
     kept = thinned(client, tmp_path / "tree", "/thin", 9)
     before = client.cluster_status().space.chunk_stored_size
     times = {name: client.stat(f"/thin/{name}").mtime_ms for name in kept}
@@ -284,10 +284,10 @@ def test_repack_gives_the_space_of_deleted_files_back(client: DfsClient, tmp_pat
     assert got == kept
     assert {name: client.stat(f"/thin/{name}").mtime_ms for name in kept} == times
     again = client.repack("/thin")
-    assert (again.chunk_count, again.file_count) == (0, 0), "what is full enough stays"
+    assert (again.chunk_count, again.file_count) == (0, 0), "sufficiently full chunks are not repacked"
 
 
-def test_repack_leaves_files_alone_that_others_change_meanwhile(
+def test_repack_skips_concurrently_changed_files(
     client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept = thinned(client, tmp_path / "tree", "/busy", 10)
@@ -309,7 +309,7 @@ def test_repack_leaves_files_alone_that_others_change_meanwhile(
     assert got == {**{name: data for name, data in kept.items() if name != removed}, changed: b"another"}
 
 
-def test_file_with_an_impossible_name_fails_alone(client: DfsClient, tmp_path: Path) -> None:
+def test_file_with_an_invalid_name_fails_alone(client: DfsClient, tmp_path: Path) -> None:
     made = tree(tmp_path / "tree", 6, 9)
     bad = tmp_path / "tree" / os.fsdecode(b"not \xff utf-8")
     bad.write_bytes(b"data")
@@ -321,31 +321,31 @@ def test_file_with_an_impossible_name_fails_alone(client: DfsClient, tmp_path: P
     assert outcomes.stored == {f"/odd/{name}": len(data) for name, data in made.items()}
 
 
-def test_named_pipe_is_left_to_the_caller_and_not_waited_for(client: DfsClient, tmp_path: Path) -> None:
+def test_fifo_is_returned_to_the_caller_without_blocking(client: DfsClient, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "file").write_bytes(b"data")
     outcomes = put_tree(client, tmp_path, ["pipe", "file"], "/piped")
     assert (outcomes.left, outcomes.stored) == (["/piped/pipe"], {"/piped/file": 4})
 
 
-def test_files_of_a_chunk_that_nobody_gives_are_not_waited_for_one_by_one(
+def test_unreachable_chunk_does_not_time_out_once_per_file(
     client: DfsClient, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     files = [f"/unanswered/{number}" for number in range(20)]
     client.put_many(dict.fromkeys(files, bytes(10_000)), parents=True)
     waits: list[str] = []
 
-    def wait_in_vain(*_: object, path: str, **__: object) -> None:
+    def time_out(*_: object, path: str, **__: object) -> None:
         waits.append(path)
         raise ConnectionFailed(f"{path}: no chunk server answers")
 
-    monkeypatch.setattr(ReplicaReader, "read", wait_in_vain)
-    monkeypatch.setattr(ReplicaReader, "read_range", wait_in_vain)
+    monkeypatch.setattr(ReplicaReader, "read", time_out)
+    monkeypatch.setattr(ReplicaReader, "read_range", time_out)
     found = dict(client.read_many(files))
     assert list(found) == files
     assert all(isinstance(content, ConnectionFailed) and path in str(content) for path, content in found.items())
-    assert len(waits) == 2, "for all of them, and for one"
+    assert len(waits) == 2, "one attempt for the batch and one for a single file"
     with pytest.raises(ConnectionFailed):
         client.get_files({path: tmp_path / path[-2:].strip("/") for path in files})
-    assert len(waits) == 4, "likewise"
+    assert len(waits) == 4, "two more attempts"
     assert not list(tmp_path.iterdir())

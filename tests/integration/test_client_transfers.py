@@ -1,4 +1,4 @@
-"""Do bytes come back as they went, whatever chunk servers do meanwhile? A cluster in memory, on real sockets."""
+"""Put and get preserve data when chunk servers fail. Uses an in-memory cluster on real sockets."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ SIZES = [0, 1, BLOCK_SIZE, CHUNK - 1, CHUNK, CHUNK + 1, 5 * CHUNK + 12_345]
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
-    """A cluster for the tests that break nothing."""
+    """A cluster shared by the tests that inject no faults."""
     with MemoryCluster(tmp_path_factory.mktemp("cluster"), chunk_size=CHUNK) as running:
         yield running
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MemoryCluster]:
-    folder = tmp_path / "cluster"
-    folder.mkdir()
-    with MemoryCluster(folder, chunk_servers=4, chunk_size=CHUNK) as running:
+    directory = tmp_path / "cluster"
+    directory.mkdir()
+    with MemoryCluster(directory, chunk_servers=4, chunk_size=CHUNK) as running:
         yield running
 
 
@@ -63,19 +63,19 @@ def client(cluster: MemoryCluster) -> Iterator[DfsClient]:
 
 @pytest.fixture
 def quick_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seconds, for the healthy servers of a busy machine must keep these limits, too."""
+    """Shorten the stall timeouts, but only to seconds: healthy servers on a busy machine must meet them too."""
     monkeypatch.setattr(chunk_reads, "READ_STALL_S", 1.0)
     monkeypatch.setattr(chunk_writes, "WRITE_STALL_S", 2.0)
     monkeypatch.setattr(chunk_writes, "FINISH_TIMEOUT_S", 2.0)
 
 
-def test_small_puts_in_a_row_cost_one_commit_and_one_message_to_each_chunk_server(
+def test_small_put_costs_one_commit_and_one_message_per_replica(
     shared: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     top = "/row"
     sent: list[str] = []
 
-    def noted(message: Message) -> bytes:
+    def recording(message: Message) -> bytes:
         if threading.current_thread() is threading.main_thread():
             sent.append(type(message).__name__)
         return encode(message)
@@ -83,7 +83,7 @@ def test_small_puts_in_a_row_cost_one_commit_and_one_message_to_each_chunk_serve
     with shared.client() as client:
         client.put(io.BytesIO(b"first"), f"{top}/first", parents=True)
         client.put(io.BytesIO(b"second"), f"{top}/second")
-        monkeypatch.setattr(blocking, "encode", noted)
+        monkeypatch.setattr(blocking, "encode", recording)
         for number in range(100):
             client.put(io.BytesIO(b"%d" % number), f"{top}/{number}")
         monkeypatch.undo()
@@ -97,8 +97,8 @@ def content(size: int) -> bytes:
     return random.Random(size).randbytes(size)
 
 
-def source_file(folder: Path, data: bytes) -> Path:
-    path = folder / "source"
+def source_file(directory: Path, data: bytes) -> Path:
+    path = directory / "source"
     path.write_bytes(data)
     return path
 
@@ -108,7 +108,7 @@ def fetched(client: DfsClient, path: str) -> bytes:
 
 
 def located(cluster: MemoryCluster, path: str) -> list[tuple[ChunkHandle, list[MemoryChunkServer]]]:
-    """Return each chunk of a file with the servers that hold it by the masters' map."""
+    """Return each chunk of a file with the servers that the chunk map lists for it."""
     state = cluster.masters[0].state
     found = []
     for extent in state.extents(path, 0, 1000, 0).extents:
@@ -120,17 +120,17 @@ def located(cluster: MemoryCluster, path: str) -> list[tuple[ChunkHandle, list[M
 
 
 class Pipe(io.RawIOBase):
-    """A stream as pipes are: it cannot seek, and gives what it likes at a time."""
+    """A pipe-like stream: not seekable, with short reads of random size."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._dice = random.Random(len(data))
+        self._rng = random.Random(len(data))
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        count = min(len(buffer), len(self._data), self._dice.randint(1, 100_000))
+        count = min(len(buffer), len(self._data), self._rng.randint(1, 100_000))
         buffer[:count] = self._data[:count]
         self._data = self._data[count:]
         return count
@@ -140,7 +140,7 @@ class Pipe(io.RawIOBase):
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_file_comes_back_as_it_went(shared: MemoryCluster, tmp_path: Path, size: int) -> None:
+def test_file_round_trips(shared: MemoryCluster, tmp_path: Path, size: int) -> None:
     data = content(size)
     stored: list[int] = []
     got: list[int] = []
@@ -155,7 +155,7 @@ def test_a_file_comes_back_as_it_went(shared: MemoryCluster, tmp_path: Path, siz
 
 
 @pytest.mark.parametrize("size", [*SIZES, 7 * 1024 * 1024])
-def test_a_stream_comes_back_as_it_went(shared: MemoryCluster, size: int) -> None:
+def test_stream_round_trips(shared: MemoryCluster, size: int) -> None:
     data = content(size)
     stored: list[int] = []
     with shared.client() as client:
@@ -178,7 +178,7 @@ def test_a_named_pipe_is_read_as_a_stream(shared: MemoryCluster, tmp_path: Path)
         assert fetched(client, "/from-pipe") == data
 
 
-def test_a_pipe_is_written_into_though_a_link_names_it(shared: MemoryCluster, tmp_path: Path) -> None:
+def test_get_writes_through_a_symlink_to_a_pipe(shared: MemoryCluster, tmp_path: Path) -> None:
     reader, writer = os.pipe()
     link = tmp_path / "out"
     link.symlink_to(f"/proc/self/fd/{writer}")  # as /dev/stdout is
@@ -196,7 +196,7 @@ def test_a_pipe_is_written_into_though_a_link_names_it(shared: MemoryCluster, tm
     ("offset", "length"),
     [(0, 0), (0, 1), (1, 1), (CHUNK - 1, 2), (70_000, 2 * CHUNK), (5 * CHUNK, None), (10**9, 5), (3, None)],
 )
-def test_a_range_is_exactly_what_was_asked_for(
+def test_range_read_returns_exactly_the_range(
     shared: MemoryCluster, tmp_path: Path, offset: int, length: int | None
 ) -> None:
     data = content(5 * CHUNK + 777)
@@ -208,7 +208,7 @@ def test_a_range_is_exactly_what_was_asked_for(
         assert (tmp_path / "part").read_bytes() == wanted
 
 
-def test_appends_stand_one_after_the_other_and_checksums_compose(shared: MemoryCluster, tmp_path: Path) -> None:
+def test_appends_are_ordered_and_checksums_combine(shared: MemoryCluster, tmp_path: Path) -> None:
     first, second = content(CHUNK + 5), content(3)
     with shared.client() as client:
         client.append(source_file(tmp_path, first), "/log")
@@ -222,8 +222,8 @@ def test_appends_stand_one_after_the_other_and_checksums_compose(shared: MemoryC
 
 
 @pytest.mark.parametrize("way", ["append", "open"])
-def test_what_is_added_to_a_file_is_on_as_many_servers_as_the_rest(shared: MemoryCluster, way: str) -> None:
-    """A client whose own files get one replica would make the whole file mortal."""
+def test_appended_data_uses_the_replication_of_the_file(shared: MemoryCluster, way: str) -> None:
+    """With the client's default of one replica, losing a single server would damage the file."""
     path, data = f"/added/{way}", content(CHUNK)
     with shared.client() as client, DfsClient(shared.access(), replication=1) as frugal:
         client.put(data, path, parents=True, replication=3)
@@ -237,15 +237,15 @@ def test_what_is_added_to_a_file_is_on_as_many_servers_as_the_rest(shared: Memor
         assert {len(extent.replicas) for extent in extents} == {3}
 
 
-def test_what_is_added_is_weighed_as_the_file_is(shared: MemoryCluster, tmp_path: Path) -> None:
-    """Three replicas of it would not fit, but the file has one."""
+def test_append_quota_check_uses_the_replication_of_the_file(shared: MemoryCluster, tmp_path: Path) -> None:
+    """The quota has no room for three replicas, but the file has only one."""
     with DfsClient(shared.access(), replication=3) as client:
         client.put(b"one", "/weighed/f", parents=True, replication=1)
         client.quotas.set("/weighed", stored_size=4 << 20)
         assert client.append(source_file(tmp_path, bytes(3 << 20)), "/weighed/f").size == 3 + (3 << 20)
 
 
-def test_pieces_of_a_read_belong_to_the_caller(shared: MemoryCluster) -> None:
+def test_read_buffers_are_not_reused(shared: MemoryCluster) -> None:
     data = content(20 * CHUNK)
     with shared.client() as client:
         client.put(io.BytesIO(data), "/pieces")
@@ -254,24 +254,24 @@ def test_pieces_of_a_read_belong_to_the_caller(shared: MemoryCluster) -> None:
         assert b"".join(pieces) == data
 
 
-def test_a_read_that_is_left_early_ends_its_threads(shared: MemoryCluster) -> None:
+def test_abandoned_read_stops_its_threads(shared: MemoryCluster) -> None:
     with shared.client() as client:
         client.put(io.BytesIO(content(20 * CHUNK)), "/left", overwrite=True)
         before = set(threading.enumerate())
         reading = client.read("/left")
         next(reading)
         names = [thread.name for thread in threading.enumerate() if thread not in before]
-        assert [name for name in names if name.startswith("dfs-transfer")], "it reads ahead"
+        assert [name for name in names if name.startswith("dfs-transfer")], "readahead is running"
         reading.close()  # type: ignore[attr-defined]
         left = {thread.name for thread in threading.enumerate() if thread not in before}
-        connections = {name for name in left if name.startswith("dfs 127.0.0.1:")}  # threads of the servers in here
+        connections = {name for name in left if name.startswith("dfs 127.0.0.1:")}  # threads of the in-process servers
         assert left == connections
 
 
 # --- names and local files -----------------------------------------------------------------------------------------
 
 
-def test_a_taken_name_is_refused_before_much_is_stored(shared: MemoryCluster) -> None:
+def test_existing_name_is_refused_before_the_upload(shared: MemoryCluster) -> None:
     with shared.client() as client:
         client.put(io.BytesIO(b"old"), "/taken")
         chunks_before = [len(server.store.handles()) for server in shared.chunk_servers]
@@ -303,7 +303,7 @@ def test_a_source_that_changes_while_it_is_read_is_not_stored(shared: MemoryClus
         assert not client.exists("/changing")
 
 
-def test_local_files_that_cannot_be_used_are_named(shared: MemoryCluster, tmp_path: Path) -> None:
+def test_errors_name_the_unusable_local_file(shared: MemoryCluster, tmp_path: Path) -> None:
     with shared.client() as client:
         with pytest.raises(NotFound, match="missing"):
             client.put(tmp_path / "missing", "/x")
@@ -338,7 +338,7 @@ def test_an_interrupted_get_leaves_nothing(shared: MemoryCluster, tmp_path: Path
         assert (tmp_path / "target").read_bytes() == b"old"
 
 
-def test_a_full_local_disk_is_no_replica_s_fault(
+def test_full_local_disk_raises_a_local_file_error(
     shared: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(_descriptor: int, _data: memoryview, _offset: int) -> int:
@@ -356,9 +356,7 @@ def test_a_full_local_disk_is_no_replica_s_fault(
 
 
 @pytest.mark.parametrize("size", [100, 5 * CHUNK])
-def test_dead_servers_are_left_out_of_new_chains(
-    cluster: MemoryCluster, client: DfsClient, tmp_path: Path, size: int
-) -> None:
+def test_new_chains_exclude_dead_servers(cluster: MemoryCluster, client: DfsClient, tmp_path: Path, size: int) -> None:
     dead = [cluster.chunk_server("c1"), cluster.chunk_server("c2")]
     for server in dead:
         server.stop()
@@ -374,7 +372,7 @@ def test_dead_servers_are_left_out_of_new_chains(
 
 
 @pytest.mark.usefixtures("quick_stalls")
-def test_a_paused_server_costs_seconds_and_not_the_put(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_put_survives_a_paused_server(cluster: MemoryCluster, client: DfsClient) -> None:
     released = threading.Event()
 
     def pause(_: Channel) -> bool:
@@ -388,7 +386,7 @@ def test_a_paused_server_costs_seconds_and_not_the_put(cluster: MemoryCluster, c
     assert all("c2" not in {server.name for server in servers} for _, servers in located(cluster, "/file"))
 
 
-def test_a_put_outlives_a_restart_of_all_chunk_servers(
+def test_put_survives_a_restart_of_all_chunk_servers(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upload, "RESTART_S", 50.0)
@@ -399,7 +397,7 @@ def test_a_put_outlives_a_restart_of_all_chunk_servers(
     assert fetched(client, "/file") == b"data"
 
 
-def test_a_chunk_that_no_chain_takes_is_an_error_that_tells_each_try(
+def test_chain_failure_error_lists_each_attempt(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upload, "RESTART_S", 0.0)
@@ -414,11 +412,9 @@ def test_a_chunk_that_no_chain_takes_is_an_error_that_tells_each_try(
 # --- reading from failing servers -----------------------------------------------------------------------------------
 
 
-def test_a_damaged_replica_is_never_returned_and_is_told_to_check_itself(
-    cluster: MemoryCluster, tmp_path: Path
-) -> None:
+def test_corrupt_replica_is_never_returned_and_is_reported(cluster: MemoryCluster, tmp_path: Path) -> None:
     data = content(2 * CHUNK + 5)
-    with cluster.client(reads=ReadRules(hedged=False)) as client:  # on a busy machine a rival might win each time
+    with cluster.client(reads=ReadRules(hedged=False)) as client:  # on a busy machine, a hedged read might always win
         client.put(io.BytesIO(data), "/file")
         damaged = [(handle, server) for handle, servers in located(cluster, "/file") for server in servers[:2]]
         for handle, server in damaged:
@@ -430,23 +426,21 @@ def test_a_damaged_replica_is_never_returned_and_is_told_to_check_itself(
             assert (tmp_path / "target").read_bytes() == data
             return any(server.store.replica(handle) is None for handle, server in damaged)
 
-        wait_until(is_found, 30, "a damaged one is the first that is asked")  # not while its server passes for slow
+        wait_until(is_found, 30, "a corrupt replica is tried first")  # not while its server is considered slow
 
 
-def test_a_part_of_another_chunk_of_the_same_length_is_never_returned(
-    cluster: MemoryCluster, client: DfsClient
-) -> None:
+def test_replica_with_the_content_of_another_chunk_is_never_returned(cluster: MemoryCluster, client: DfsClient) -> None:
     data = content(CHUNK)
     client.put(io.BytesIO(data), "/file")
     ((handle, servers),) = located(cluster, "/file")
     for server in servers[:2]:
         server.store.delete(handle)
         put(server.store, content(CHUNK - 1) + b"!", handle)
-    for start in range(0, CHUNK, BLOCK_SIZE):  # whichever replica is first: no part of one tells its CRC
+    for start in range(0, CHUNK, BLOCK_SIZE):  # a partial read cannot verify the whole chunk's CRC by itself
         assert b"".join(client.read("/file", offset=start, length=100)) == data[start : start + 100]
 
 
-def test_damage_in_all_replicas_is_an_error_and_never_data(cluster: MemoryCluster, tmp_path: Path) -> None:
+def test_corruption_of_all_replicas_raises_an_error(cluster: MemoryCluster, tmp_path: Path) -> None:
     with cluster.client() as writer, cluster.client(timeout_s=2.0) as client:
         writer.put(io.BytesIO(content(CHUNK)), "/file")
         ((handle, servers),) = located(cluster, "/file")
@@ -459,7 +453,7 @@ def test_damage_in_all_replicas_is_an_error_and_never_data(cluster: MemoryCluste
         assert not (tmp_path / "target").exists()
 
 
-def test_reads_go_on_while_one_replica_lives(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_reads_succeed_with_one_live_replica(cluster: MemoryCluster, client: DfsClient) -> None:
     data = content(3 * CHUNK)
     client.put(io.BytesIO(data), "/file")
     for name in ("c1", "c2"):
@@ -470,7 +464,7 @@ def test_reads_go_on_while_one_replica_lives(cluster: MemoryCluster, client: Dfs
 
 
 @pytest.mark.usefixtures("quick_stalls")
-def test_paused_replicas_are_left_for_others(cluster: MemoryCluster, tmp_path: Path) -> None:
+def test_read_fails_over_from_paused_replicas(cluster: MemoryCluster, tmp_path: Path) -> None:
     data = content(3 * CHUNK)
     released = threading.Event()
     with cluster.client() as writer:
@@ -498,7 +492,7 @@ def test_located_chunks_are_read_without_masters(cluster: MemoryCluster, client:
 def test_a_get_whose_file_is_replaced_restarts_and_never_mixes(
     cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Pages of two extents force a second look-up, before which the file becomes another one, once."""
+    """Pages of two extents force a second Locate, and the file is replaced before it."""
     monkeypatch.setattr("dfs.net.messages.LOCATE_EXTENTS_MAX", 2)
     old, new = content(5 * CHUNK), content(4 * CHUNK + 9)
     got: list[int] = []
@@ -533,7 +527,7 @@ def test_a_read_whose_file_is_replaced_fails_rather_than_mixes(
 def test_replicas_are_looked_up_again_when_all_failed(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All servers of a chunk are down when it was located; the reader asks again until one is back."""
+    """All of the chunk's servers are down at first. The reader repeats Locate until one is back."""
     data = content(1000)
     client.put(io.BytesIO(data), "/file")
     ((_, servers),) = located(cluster, "/file")
@@ -561,7 +555,7 @@ def test_replicas_are_looked_up_again_when_all_failed(
         server.start()
 
 
-# --- many at once ---------------------------------------------------------------------------------------------
+# --- concurrency --------------------------------------------------------------------------------------------
 
 
 def test_threads_may_share_one_client(shared: MemoryCluster) -> None:
@@ -586,7 +580,7 @@ def test_threads_may_share_one_client(shared: MemoryCluster) -> None:
         assert walked == sorted(walked)
 
 
-def test_calls_go_on_with_the_next_leader(tmp_path: Path) -> None:
+def test_calls_continue_after_a_leader_change(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path, masters=3, chunk_size=CHUNK) as cluster, cluster.client() as client:
         data = content(CHUNK + 1)
         client.put(io.BytesIO(data), "/before")

@@ -1,4 +1,4 @@
-"""What does it cost clients when somebody sets the clock of the leading master?"""
+"""The effect on clients of a step in the leader's wall clock."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from dfs.master import cluster_clock
 from tests.support.in_process.cluster import MemoryCluster
 
 
-class SetClock:
-    """The system's clock, with another time of day."""
+class SteppedClock:
+    """The system clock with an adjustable wall-clock offset."""
 
     def __init__(self) -> None:
         self.ahead_s = 0.0
@@ -26,8 +26,8 @@ class SetClock:
         return SYSTEM_CLOCK.wall_ms() + round(self.ahead_s * 1000)
 
 
-def test_a_clock_that_differs_from_the_others_costs_a_client_nothing(tmp_path: Path) -> None:
-    clock = SetClock()
+def test_leader_clock_skew_does_not_affect_clients(tmp_path: Path) -> None:
+    clock = SteppedClock()
     with MemoryCluster(tmp_path, clock=clock) as cluster, cluster.client() as client:
         for node in ("m2", "m3"):
             cluster.master("m1").service.leadership.clock.record(node, SYSTEM_CLOCK.wall_ms())
@@ -39,17 +39,15 @@ def test_a_clock_that_differs_from_the_others_costs_a_client_nothing(tmp_path: P
             assert b"".join(client.read(f"/d/{days}.19")) == b"data"
 
 
-def test_the_clock_of_a_lonely_master_set_ahead_costs_a_client_one_put_at_most(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """What it has set aside is too old then; it must not meet that chunk by chunk."""
+def test_clock_step_on_a_single_master_fails_at_most_one_put(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The step expires all preallocated chunks. The client must discard them together, not fail once for each."""
     monkeypatch.setattr(cluster_clock, "ALONE_AFTER_S", -1.0)
-    clock = SetClock()
+    clock = SteppedClock()
     with MemoryCluster(tmp_path, clock=clock) as cluster, cluster.client() as client:
-        for number in range(20):  # so many that a batch of chunks is set aside
+        for number in range(20):  # enough to make the client preallocate a batch of chunks
             client.put(io.BytesIO(b"data"), f"/before{number}")
         clock.ahead_s = 2 * cluster.config.orphan_grace_s
-        client.make_directory("/the-masters-hear-of-it")
+        client.make_directory("/advances-the-cluster-clock")
         with pytest.raises(Conflict, match="was not committed within"):
             client.put(io.BytesIO(b"data"), "/old")
         for number in range(20):

@@ -1,4 +1,4 @@
-"""Are replicas that are flipped, cut, deleted or outdated found and replaced, and is every read right meanwhile?"""
+"""Corrupt, truncated, deleted and stale replicas are detected and replaced, and reads stay correct throughout."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.chaos.appenders import locate
 
 pytestmark = pytest.mark.timeout(180)
 WAIT_S = 90.0
-FLIPPED, CUT, DELETED = 20, 5, 5
+FLIPPED, TRUNCATED, DELETED = 20, 5, 5
 SERVERS = ("c1", "c2", "c3", "c4")
 FOUND = re.compile(r" (?:replica_quarantined|replica_vanished) .*?\bpath=\S*/([0-9a-f]{32})")
 SCRUBBED = re.compile(r" scrub_found_damage .*?\bhandle=([0-9a-f]{32})")
@@ -41,7 +41,7 @@ def stored(cluster: ClusterUnderTest) -> list[tuple[str, StoredReplica]]:
 
 
 def contents(cluster: ClusterUnderTest) -> Counter[bytes]:
-    """Return the bytes of every replica on disk; one that goes at this moment is not there."""
+    """Count the contents of all replicas on disk, ignoring those that are deleted concurrently."""
     found: Counter[bytes] = Counter()
     for _, replica in stored(cluster):
         with contextlib.suppress(FileNotFoundError):
@@ -50,21 +50,26 @@ def contents(cluster: ClusterUnderTest) -> Counter[bytes]:
 
 
 def damage(cluster: ClusterUnderTest, files: dict[str, bytes], rng: random.Random) -> dict[str, str]:
-    """Damage one replica of each file behind the servers' backs; return the chunk of each path."""
+    """Damage one replica of each file directly on disk. Return the chunk handle of each path."""
     by_content: dict[bytes, list[StoredReplica]] = {}
     for _, replica in stored(cluster):
         by_content.setdefault(replica.data(), []).append(replica)
     chosen = {path: rng.choice(by_content[content]) for path, content in files.items()}
     large = [path for path, replica in chosen.items() if replica.path.suffix != ".vol"]
-    cut, deleted = large[:CUT], large[CUT : CUT + DELETED]  # a volume holds replicas of other files, too
-    assert len(cut) + len(deleted) == CUT + DELETED
-    for path in cut:
+    truncated, deleted = (
+        large[:TRUNCATED],
+        large[TRUNCATED : TRUNCATED + DELETED],
+    )  # not volumes, which hold other replicas too
+    assert len(truncated) + len(deleted) == TRUNCATED + DELETED
+    for path in truncated:
         os.truncate(chosen[path].path, rng.randrange(chosen[path].length))
     for path in deleted:
         chosen[path].path.unlink()
-    flipped = [replica for path, replica in chosen.items() if path not in (*cut, *deleted)]
+    flipped = [replica for path, replica in chosen.items() if path not in (*truncated, *deleted)]
     assert len(flipped) == FLIPPED
-    assert {replica.path.suffix for replica in flipped} == {"", ".vol"}, "replicas in files and in volumes are hit"
+    assert {replica.path.suffix for replica in flipped} == {"", ".vol"}, (
+        "both replica files and volumes must be damaged"
+    )
     for replica in flipped:
         replica.damage(rng.random())
     return {path: id_text(replica.handle) for path, replica in chosen.items()}
@@ -75,17 +80,19 @@ def check_bytes(client: DfsClient, files: dict[str, bytes]) -> None:
         assert b"".join(client.read(path)) == content, path
 
 
-def test_every_damaged_replica_is_found_and_replaced_and_no_read_ever_sees_it(cluster: ClusterUnderTest) -> None:
+def test_damaged_replicas_are_replaced_and_never_served(cluster: ClusterUnderTest) -> None:
     rng = random.Random(7)
     sizes = [rng.randrange(1, VOLUME_CHUNK_MAX) for _ in range(10)]
-    sizes += [rng.randrange(VOLUME_CHUNK_MAX + 1, 2 * VOLUME_CHUNK_MAX) for _ in range(FLIPPED + CUT + DELETED - 10)]
+    sizes += [
+        rng.randrange(VOLUME_CHUNK_MAX + 1, 2 * VOLUME_CHUNK_MAX) for _ in range(FLIPPED + TRUNCATED + DELETED - 10)
+    ]
     files = {f"/file{number}": rng.randbytes(size) for number, size in enumerate(sizes)}
-    read = dict(list(files.items())[::2])  # damage to the others is for the scrubber to find
+    read = dict(list(files.items())[::2])  # only the scrubber can find damage in the other files
     with cluster.client() as client:
         for path, content in files.items():
             client.put(io.BytesIO(content), path)
         wanted = Counter(dict.fromkeys(files.values(), 3))
-        wait_until(lambda: contents(cluster) == wanted, WAIT_S, "all is on disk")
+        wait_until(lambda: contents(cluster) == wanted, WAIT_S, "all replicas are on disk")
         damaged = damage(cluster, files, rng)
         assert contents(cluster) != wanted
         check_bytes(client, read)
@@ -94,12 +101,12 @@ def test_every_damaged_replica_is_found_and_replaced_and_no_read_ever_sees_it(cl
             check_bytes(client, read)
             return contents(cluster) == wanted
 
-        wait_until(is_replaced, WAIT_S, "each file has three good replicas on disk, and no other one is left")
+        wait_until(is_replaced, WAIT_S, "each file has exactly three good replicas")
         logs = "".join(cluster.log_of(name) for name in SERVERS)
         assert logs.count(" chunk_copied ") >= len(damaged)
-        check_who_found_it(logs, set(damaged.values()), {damaged[path] for path in read})
+        check_detection(logs, set(damaged.values()), {damaged[path] for path in read})
         kept = [server.disks[0].quarantined_count for server in client.cluster_status().servers]
-        assert sum(kept) >= FLIPPED + CUT, "what was damaged can be looked at"
+        assert sum(kept) >= FLIPPED + TRUNCATED, "damaged replicas are quarantined"
         check_bytes(client, files)
 
         def is_clean() -> bool:
@@ -109,18 +116,18 @@ def test_every_damaged_replica_is_found_and_replaced_and_no_read_ever_sees_it(cl
         assert cluster.run_cli("status").returncode == 0
 
 
-def check_who_found_it(logs: str, damaged: set[str], read: set[str]) -> None:
-    """Assert that each damaged replica was found once, by the scrubber unless readers were earlier."""
+def check_detection(logs: str, damaged: set[str], read: set[str]) -> None:
+    """Assert that each damaged replica was detected exactly once, by a reader or by the scrubber."""
     found, by_scrubber = FOUND.findall(logs), set(SCRUBBED.findall(logs))
-    assert (len(found), set(found)) == (FLIPPED + CUT + DELETED, damaged)
+    assert (len(found), set(found)) == (FLIPPED + TRUNCATED + DELETED, damaged)
     by_readers = damaged - by_scrubber
-    assert damaged - read <= by_scrubber, "nobody read these"
+    assert damaged - read <= by_scrubber, "the scrubber must find the unread replicas"
     assert by_readers <= read
     print(f"{len(damaged)} damaged replicas: readers found {len(by_readers)}, the scrubber {len(by_scrubber)}")  # noqa: T201
 
 
-def test_readers_have_the_damage_replaced_that_they_meet() -> None:
-    """Two files, since replicas are read in turn: of three files each would always be read from the same server."""
+def test_damage_found_by_a_reader_is_repaired() -> None:
+    """Uses two files because reads rotate among replicas: with three, each file would always hit the same server."""
     files = {f"/file{number}": os.urandom(size) for number, size in enumerate((5_000, 2 * VOLUME_CHUNK_MAX))}
     with (
         ClusterUnderTest(masters=1, settings={**SETTINGS, "scrub_period": "0 s"}) as cluster,
@@ -129,7 +136,7 @@ def test_readers_have_the_damage_replaced_that_they_meet() -> None:
         for path, content in files.items():
             client.put(io.BytesIO(content), path)
         wanted = Counter(dict.fromkeys(files.values(), 3))
-        wait_until(lambda: contents(cluster) == wanted, WAIT_S, "all is on disk")
+        wait_until(lambda: contents(cluster) == wanted, WAIT_S, "all replicas are on disk")
         for content in files.values():
             next(replica for _, replica in stored(cluster) if replica.data() == content).damage(0.5)
 
@@ -137,7 +144,7 @@ def test_readers_have_the_damage_replaced_that_they_meet() -> None:
             check_bytes(client, files)
             return contents(cluster) == wanted
 
-        wait_until(is_replaced, WAIT_S, "each file has three good replicas again, though nobody looks but readers")
+        wait_until(is_replaced, WAIT_S, "each file has three good replicas again, without the scrubber")
 
 
 def tails_of(cluster: ClusterUnderTest, name: str) -> list[str]:
@@ -145,10 +152,10 @@ def tails_of(cluster: ClusterUnderTest, name: str) -> list[str]:
     return sorted(path.name for path in (disk / TAIL_FOLDER).glob("*"))
 
 
-def is_one_history(cluster: ClusterUnderTest, client: DfsClient, paths: list[str]) -> bool:
-    """Whether each chunk of these files has three replicas on disk, and all of them the same bytes.
+def are_replicas_identical(cluster: ClusterUnderTest, client: DfsClient, paths: list[str]) -> bool:
+    """Whether each chunk of these files has three identical replicas on disk.
 
-    Other chunks may be there: what a put left on two servers, when the third was dead, waits for the orphans' grace.
+    Other chunks are ignored: a put that failed on a dead server leaves orphans until their grace period ends.
     """
     by_handle: dict[bytes, list[bytes]] = {
         extent.handle: [] for path in paths for extent in locate(client, path).extents
@@ -160,7 +167,7 @@ def is_one_history(cluster: ClusterUnderTest, client: DfsClient, paths: list[str
     return all(len(copies) == 3 and len(set(copies)) == 1 for copies in by_handle.values())
 
 
-def test_a_server_that_missed_deletes_and_appends_serves_nothing_stale_and_loses_it(cluster: ClusterUnderTest) -> None:
+def test_returning_server_never_serves_stale_replicas_and_deletes_them(cluster: ClusterUnderTest) -> None:
     rng = random.Random(8)
     gone = {f"/gone{number}": rng.randbytes(1 + number * 60_000) for number in range(10)}
     grown = {f"/grown{number}": rng.randbytes(100_000) for number in range(3)}
@@ -186,12 +193,12 @@ def test_a_server_that_missed_deletes_and_appends_serves_nothing_stale_and_loses
 
         used = [*grown, "/log"]
 
-        def is_rid_of_it() -> bool:
+        def is_cleaned_up() -> bool:
             check_bytes(client, grown)
             assert b"".join(client.read("/log")) == b"".join(log)
             is_rid = not contents(cluster).keys() & set(gone.values())
-            return is_rid and not tails_of(cluster, victim) and is_one_history(cluster, client, used)
+            return is_rid and not tails_of(cluster, victim) and are_replicas_identical(cluster, client, used)
 
-        wait_until(is_rid_of_it, WAIT_S, f"{victim} has lost what it missed the end of")
+        wait_until(is_cleaned_up, WAIT_S, f"{victim} has deleted its stale replicas")
         for path in gone:
             assert not client.exists(path)

@@ -1,4 +1,4 @@
-"""Does `dfs tail -f` print each record once and in order, while others append and the tail's owner is killed?"""
+"""`dfs tail -f` prints each record once and in order, during appends and a crash of the tail's head server."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.appenders import PATH, locate, read_journal
 
 pytestmark = pytest.mark.timeout(240)
-CHUNK_SIZE = 256 * 1024  # bytes: the records below fill several
+CHUNK_SIZE = 256 * 1024  # small, so that the records fill several chunks
 RECORDS, SIZE_MAX = 2000, 20_000
-PATIENCE_S = 120.0
+WAIT_S = 120.0
 
 
 @pytest.fixture
@@ -32,19 +32,19 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
 def begin(cluster: ClusterUnderTest, output: Path, *words: str) -> subprocess.Popen[bytes]:
     environ = {**os.environ, "DFS_CONFIG": str(cluster.config_path), "DFS_SETTINGS": str(cluster.folder / "settings")}
     with output.open("wb") as file:
-        # What runs behind a shell's `&` inherits that Ctrl-C is not meant for it; the command is to hear it.
+        # A shell's background job inherits an ignored SIGINT, but this command must receive it.
         command = ["env", "--default-signal=INT", sys.executable, "-P", "-m", *words]
         return subprocess.Popen(command, env=environ, stdout=file, stderr=subprocess.PIPE)
 
 
-def owner_of_the_tail(cluster: ClusterUnderTest) -> str:
-    """Return the name of the server that orders the records; "" while no tail is open."""
+def head_server(cluster: ClusterUnderTest) -> str:
+    """Return the name of the head server, which orders the records, or "" if no tail is open."""
     with cluster.client() as client:
         reply = locate(client, PATH)
     return reply.servers[reply.tail[0].chain[0]].name if reply.tail else ""
 
 
-def test_a_follower_prints_all_across_roll_overs_and_the_death_of_the_tails_owner(
+def test_tail_f_prints_everything_across_rollovers_and_a_head_server_crash(
     cluster: ClusterUnderTest, tmp_path: Path
 ) -> None:
     printed, journal = tmp_path / "printed", tmp_path / "acks-1"
@@ -56,30 +56,30 @@ def test_a_follower_prints_all_across_roll_overs_and_the_death_of_the_tails_owne
     words += ["--journal", str(journal), "--records", str(RECORDS), "--seed", "7", "--size-max", str(SIZE_MAX)]
     appender: subprocess.Popen[bytes] | None = None
     try:
-        wait_until(lambda: printed.read_bytes() == first, PATIENCE_S, "it follows (a busy machine is slow to start it)")
+        wait_until(lambda: printed.read_bytes() == first, WAIT_S, "tail -f has started")
         appender = begin(cluster, tmp_path / "appender", *words)
-        wait_until(lambda: printed.stat().st_size > CHUNK_SIZE, PATIENCE_S, "more than a chunk is printed")
-        assert appender.poll() is None, "printed while it grows, not at its end"
+        wait_until(lambda: printed.stat().st_size > CHUNK_SIZE, WAIT_S, "more than a chunk is printed")
+        assert appender.poll() is None, "output must appear while the file is still growing"
         victim: list[str] = []
 
         def has_owner() -> bool:
             try:
-                victim[:] = [owner_of_the_tail(cluster)]
+                victim[:] = [head_server(cluster)]
             except DfsError:
                 return False
             return bool(victim[0])
 
-        wait_until(has_owner, PATIENCE_S, "a tail is open", interval_s=0.01)
-        told = len(read_journal(journal, 1))
+        wait_until(has_owner, WAIT_S, "a tail is open", interval_s=0.01)
+        reported = len(read_journal(journal, 1))
         cluster.kill(victim[0])
-        assert appender.wait(PATIENCE_S) == 0, appender.communicate()
+        assert appender.wait(WAIT_S) == 0, appender.communicate()
         acknowledged = read_journal(journal, 1)
-        assert told < len(acknowledged) == RECORDS, "its owner was killed while records were appended"
+        assert reported < len(acknowledged) == RECORDS, "the head server must be killed during the appends"
         with cluster.client() as client:
             content = b"".join(client.read(PATH))
-            wait_until(lambda: printed.stat().st_size >= len(content), PATIENCE_S, "all is printed")
+            wait_until(lambda: printed.stat().st_size >= len(content), WAIT_S, "everything is printed")
             assert client.stat(PATH).extent_count >= 3, "it rolled over"
-        assert follower.poll() is None, "it follows until it is told to end"
+        assert follower.poll() is None, "tail -f runs until it is interrupted"
         assert printed.read_bytes() == content
         assert len(check_exactly_once(content, [*acknowledged, Acknowledged(2, 1, 0)])) == RECORDS + 1
         sealed = cluster.run_cli("admin", "tail", PATH)
@@ -91,7 +91,7 @@ def test_a_follower_prints_all_across_roll_overs_and_the_death_of_the_tails_owne
             appender.kill()
             appender.communicate()
         follower.send_signal(signal.SIGINT)
-        _, errors = follower.communicate(timeout=PATIENCE_S)
+        _, errors = follower.communicate(timeout=WAIT_S)
     assert follower.returncode == EXIT_INTERRUPTED
-    assert errors == b"\ndfs: tail: interrupted\n", "it never had to tell that the file was another one"
+    assert errors == b"\ndfs: tail: interrupted\n", "tail must not report a replaced file"
     assert len(parse_records(printed.read_bytes())) == RECORDS + 1

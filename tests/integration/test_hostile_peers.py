@@ -1,4 +1,4 @@
-"""Does anybody get in, or do harm, without the cluster's secret? Every port of a real cluster is attacked."""
+"""Peers without the cluster secret cannot connect or cause harm on any port of a real cluster."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def assert_unharmed(cluster: ClusterUnderTest, name: str) -> None:
 
 
 def attack(cluster: ClusterUnderTest, payload: bytes) -> None:
-    """Send bytes to every port at once, and read until the peers close or say nothing more."""
+    """Send `payload` to every port concurrently, then read until the connection closes or times out."""
 
     def send(address: str) -> None:
         with socket.create_connection(split_address(address), timeout=5) as sock:
@@ -79,7 +79,7 @@ def test_refused_peers_are_logged(cluster: ClusterUnderTest) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 36, 4096, 1 << 20])
-def test_random_bytes_on_any_port_harm_nobody(cluster: ClusterUnderTest, size: int) -> None:
+def test_random_bytes_on_any_port_are_harmless(cluster: ClusterUnderTest, size: int) -> None:
     attack(cluster, os.urandom(size))
     assert_unharmed(cluster, f"after-random-{size}")
 
@@ -90,7 +90,7 @@ def test_oversized_lengths_are_refused_before_they_are_buffered(cluster: Cluster
     assert_unharmed(cluster, "after-oversized")
 
 
-def test_silent_connections_do_not_keep_others_out(cluster: ClusterUnderTest) -> None:
+def test_idle_connections_do_not_block_other_clients(cluster: ClusterUnderTest) -> None:
     silent = [socket.create_connection(split_address(a), timeout=5) for a in ports(cluster) for _ in range(30)]
     try:
         assert_unharmed(cluster, "beside-silent")
@@ -105,32 +105,32 @@ def test_silent_connections_do_not_keep_others_out(cluster: ClusterUnderTest) ->
 
 
 class OfANewerVersion(Message, frozen=True, array_like=True):
-    """A question that nobody knows yet."""
+    """A request type that this version does not know."""
 
     type_code = 0x7FF1
     path: str
 
 
-def test_a_newer_clients_question_is_answered_unsupported_at_every_port_and_door(cluster: ClusterUnderTest) -> None:
+def test_unknown_request_gets_unsupported_on_every_port_and_local_socket(cluster: ClusterUnderTest) -> None:
     key = ClusterKey.load(cluster.config.secret_file, cluster.config.name)
     with cluster.client() as client:
-        doors = [server.info.server_id for server in client.cluster_status().servers]
+        server_ids = [server.info.server_id for server in client.cluster_status().servers]
     config = cluster.config
     with contextlib.ExitStack() as stack:
         channels = [
             stack.enter_context(Channel.connect(address, key, Deadline.after(10)))
             for address in [*(m.address for m in config.masters), *(c.address for c in config.chunk_servers)]
         ]
-        channels += [stack.enter_context(LocalChannel.enter(door, key, Deadline.after(10))) for door in doors]
+        channels += [stack.enter_context(LocalChannel.enter(door, key, Deadline.after(10))) for door in server_ids]
         for channel in channels:
-            for _ in range(2):  # the connection goes on
+            for _ in range(2):  # the connection stays usable
                 with pytest.raises(Unsupported, match="0x7ff1"):
                     channel.call(OfANewerVersion("/"), Deadline.after(10))
     assert len(channels) == len(config.masters) + 2 * len(config.chunk_servers)
 
 
 def test_daemons_listen_on_the_configured_address_only(cluster: ClusterUnderTest) -> None:
-    """/proc/net/tcp shows listening sockets; ours must all be on 127.0.0.1."""
+    """In /proc/net/tcp, all listening sockets of the cluster must be bound to 127.0.0.1."""
     wanted = {split_address(address)[1] for address in ports(cluster)}
     seen: set[int] = set()
     for table in (Path("/proc/net/tcp"), Path("/proc/net/tcp6")):

@@ -1,4 +1,4 @@
-"""Do small files go in with their commit and come back with their places, and to chunk servers when it is time?"""
+"""Inline chunks: small files are stored in the masters' state and moved to chunk servers when necessary."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def stored_count(cluster: MemoryCluster) -> int:
 
 
 def held(cluster: MemoryCluster) -> int:
-    """Return how many chunks the leader's state has the bytes of."""
+    """Return the number of inline chunks in the leader's state."""
     return len(cluster.master(cluster.group.leader or "").state.inline)
 
 
@@ -72,9 +72,7 @@ def test_a_small_file_needs_no_chunk_server(cluster: MemoryCluster, client: DfsC
         server.start()
 
 
-def test_whatever_is_done_to_small_files_gives_the_right_bytes(
-    cluster: MemoryCluster, client: DfsClient, tmp_path: Path
-) -> None:
+def test_all_operations_work_on_inline_files(cluster: MemoryCluster, client: DfsClient, tmp_path: Path) -> None:
     put(client, "/a", SMALL)
     client.append(io.BytesIO(b"appended"), "/a")
     client.write_at("/a", 2, b"over")
@@ -94,7 +92,7 @@ def test_whatever_is_done_to_small_files_gives_the_right_bytes(
     assert (tmp_path / "c").read_bytes() == LARGE + expected[:300]
 
 
-def test_wrong_bytes_are_never_served(
+def test_corrupt_inline_chunk_is_never_served(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put(client, "/a", SMALL)
@@ -103,10 +101,10 @@ def test_wrong_bytes_are_never_served(
     monkeypatch.setitem(state.inline._contents, handle, content[:-1] + b"?")
     with pytest.raises(ChunkCorrupt):
         read(client, "/a")
-    assert cluster.run(cluster.master("m1").service.inline.move([handle])) == 0, "nor stored anywhere"
+    assert cluster.run(cluster.master("m1").service.inline.move([handle])) == 0, "nor is it moved to a chunk server"
 
 
-def test_a_replica_that_is_lost_while_its_chunk_is_moved_does_not_count(
+def test_replica_lost_during_a_move_is_not_counted(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(io.BytesIO(SMALL), "/a", replication=1)
@@ -135,7 +133,7 @@ def test_a_replica_that_is_lost_while_its_chunk_is_moved_does_not_count(
     assert read(client, "/a") == SMALL
 
 
-def test_a_replica_of_which_only_the_map_knows_does_not_count(
+def test_unconfirmed_replica_is_not_counted(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(io.BytesIO(SMALL), "/a", replication=1)
@@ -143,7 +141,7 @@ def test_a_replica_of_which_only_the_map_knows_does_not_count(
     (handle,) = (handle for handle, _ in service.state.inline.items())
     chunk = service.state.chunk(handle)
     assert chunk is not None
-    for server in cluster.chunk_servers:  # an interrupted move had it listed, and no server has reported since
+    for server in cluster.chunk_servers:  # as after an interrupted move: listed in the map, but never reported
         change = ReplicaChange(handle, True, chunk.length, chunk.crc)
         cluster.run(service.reports.correct(server.store.server_id, [change]))
         server.stop()
@@ -154,27 +152,27 @@ def test_a_replica_of_which_only_the_map_knows_does_not_count(
         server.start()
 
 
-def test_nothing_is_inline_before_all_nodes_understand_it(tmp_path: Path) -> None:
+def test_no_inline_chunks_before_the_feature_level_is_raised(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path, masters=2) as cluster, cluster.client() as client:
         for master in cluster.masters:
             master.state._parts.level = LEVEL_FIRST
         put(client, "/a", SMALL)
         put(client, "/b", SMALL)
         assert (held(cluster), stored_count(cluster)) == (0, 6)
-        client._upload._reserve._inline_sizes[client._replication] = 4096  # a client that does not ask
+        client._upload._reserve._inline_sizes[client._replication] = 4096  # a client that ignores the masters' limit
         with pytest.raises(InvalidArgument):
             put(client, "/c", SMALL)
         assert held(cluster) == 0
 
 
-def test_a_single_master_is_no_place_for_the_only_copies(tmp_path: Path) -> None:
+def test_single_master_stores_no_inline_chunks(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
         cluster.run(cluster.master("m1").service.upgrade.raise_level("a test"))
         put(client, "/a", SMALL)
         assert (held(cluster), stored_count(cluster)) == (0, 3)
 
 
-def test_masters_without_room_send_clients_to_chunk_servers(
+def test_files_go_to_chunk_servers_when_inline_memory_is_full(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put(client, "/a", SMALL)
@@ -188,7 +186,7 @@ def test_masters_without_room_send_clients_to_chunk_servers(
     assert read(client, "/b") == read(client, "/a") == SMALL
 
 
-def test_the_oldest_ones_go_to_servers_when_they_are_many(
+def test_oldest_inline_chunks_are_moved_above_the_limit(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(10):
@@ -204,7 +202,7 @@ def test_the_oldest_ones_go_to_servers_when_they_are_many(
 
 
 class OlderClient:
-    """Asks as programs did that know no inline chunks."""
+    """Sends requests like a client without inline chunk support."""
 
     def __init__(self, client: DfsClient) -> None:
         self._client = client

@@ -1,4 +1,4 @@
-"""Do puts that fail, are interrupted or come too late leave no chunks behind, and no file that names deleted ones?"""
+"""Failed, interrupted and expired puts release their chunks and never commit a file with deleted chunks."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ DATA = os.urandom(5 * CHUNK + 12_345)
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MemoryCluster]:
-    folder = tmp_path / "cluster"
-    folder.mkdir()
-    with MemoryCluster(folder, chunk_size=CHUNK) as running:
+    directory = tmp_path / "cluster"
+    directory.mkdir()
+    with MemoryCluster(directory, chunk_size=CHUNK) as running:
         yield running
 
 
@@ -46,7 +46,7 @@ def stored(cluster: MemoryCluster) -> set[ChunkHandle]:
 
 
 def upgraded(cluster: MemoryCluster) -> MasterState:
-    """Let chunks name their writers; return the state."""
+    """Raise the feature level, so that chunk handles identify their writers. Return the state."""
     service = cluster.master("m1").service
     cluster.run(service.upgrade.raise_level("a test"))
     return service.state
@@ -54,7 +54,7 @@ def upgraded(cluster: MemoryCluster) -> MasterState:
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), SystemExit(143), RuntimeError("callback")])
 @pytest.mark.parametrize("is_file", [True, False], ids=["file", "stream"])
-def test_an_interrupted_put_gives_up_what_it_stored(
+def test_interrupted_put_releases_its_chunks(
     cluster: MemoryCluster, client: DfsClient, source: Path, error: BaseException, is_file: bool
 ) -> None:
     state = upgraded(cluster)
@@ -68,13 +68,11 @@ def test_an_interrupted_put_gives_up_what_it_stored(
     left = stored(cluster)
     assert left
     assert all(state.is_given_up(handle) for handle in left)
-    assert client.put(io.BytesIO(DATA), "/interrupted").size == len(DATA), "the client goes on"
+    assert client.put(io.BytesIO(DATA), "/interrupted").size == len(DATA), "the client is still usable"
 
 
-def test_a_put_that_was_given_up_meanwhile_is_stored_again_or_fails_whole(
-    cluster: MemoryCluster, client: DfsClient, source: Path
-) -> None:
-    """As after an hour in which the client's computer was suspended."""
+def test_expired_put_is_retried_or_fails_atomically(cluster: MemoryCluster, client: DfsClient, source: Path) -> None:
+    """Simulates a client whose host was suspended for an hour during the put."""
     state, gone = upgraded(cluster), set[ChunkHandle]()
     leadership = cluster.master("m1").service.leadership
 

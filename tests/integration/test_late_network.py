@@ -1,5 +1,4 @@
-"""Does a cluster on four machines, set up as docs/admin/deploying.md says, come up by itself when
-the network comes last?"""
+"""The four-host cluster of docs/admin/deploying.md recovers by itself when the network comes up after the daemons."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ def network() -> Iterator[Namespaces]:
 
 @pytest.fixture
 def cluster(network: Namespaces, tmp_path: Path) -> Iterator[LocalCluster]:
-    """The cluster of docs/admin/deploying.md, each node in the network of its machine."""
+    """The cluster of docs/admin/deploying.md, with one network namespace per host."""
     readme = (Path(__file__).parents[2] / "docs" / "admin" / "deploying.md").read_text(encoding="utf-8")
     found = re.search(r"```ini\n(.*?)```", readme, re.DOTALL)
     assert found is not None
@@ -53,7 +52,7 @@ def ip(network: Namespaces, machine: str, *words: str) -> None:
 
 
 def boot(cluster: LocalCluster, network: Namespaces, nodes: Sequence[str], machines: Sequence[str]) -> None:
-    """Start the nodes without a network; give it to the machines when all of them miss it."""
+    """Start the nodes without IP addresses, then add the addresses once all nodes are waiting for them."""
     for machine in MACHINES:
         ip(network, machine, "addr", "flush", "dev", "eth0")
     old = {name: len(log_of(cluster, name)) for name in nodes}
@@ -63,7 +62,7 @@ def boot(cluster: LocalCluster, network: Namespaces, nodes: Sequence[str], machi
     def all_wait() -> bool:
         return all("address_not_ready" in log_of(cluster, name)[old[name] :] for name in nodes)
 
-    wait_until(all_wait, WAIT_S, "all nodes miss their addresses")
+    wait_until(all_wait, WAIT_S, "all nodes wait for their addresses")
     for machine in machines:
         ip(network, machine, "addr", "add", f"{network.address(machine)}/24", "dev", "eth0")
     cluster.wait_healthy(Deadline.after(WAIT_S))
@@ -74,9 +73,7 @@ def log_of(cluster: LocalCluster, name: str) -> str:
     return path.read_text(encoding="utf-8") if path.exists() else ""
 
 
-def test_machines_that_boot_in_any_order_before_their_network_make_a_healthy_cluster(
-    cluster: LocalCluster, network: Namespaces
-) -> None:
+def test_cluster_forms_when_daemons_start_before_the_network(cluster: LocalCluster, network: Namespaces) -> None:
     boot(cluster, network, ["c4", "c1", "m3", "c2", "m2", "c3", "m1"], ["4", "2", "1", "3"])
     with DfsClient(ClusterAccess.from_config(cluster.config)) as client:
         client.put(io.BytesIO(b"kept"), "/file")

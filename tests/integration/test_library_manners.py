@@ -1,4 +1,4 @@
-"""Does the library take what programs give it, and fail as Python's own calls do? A cluster in memory."""
+"""The library follows Python's conventions for arguments and errors. Uses an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def client(shared: MemoryCluster) -> Iterator[DfsClient]:
         yield found
 
 
-FORGETFUL = """
+APPEND_WITHOUT_FLUSH = """
 import pickle, sys
 client = pickle.loads(bytes.fromhex(sys.argv[1]))
 appender = client.appender("/forgotten")
@@ -51,18 +51,18 @@ for number in range(5000):
 
 
 @pytest.mark.parametrize("end", ["", "client.close()"])
-def test_what_was_appended_is_there_though_its_program_waited_for_nothing(client: DfsClient, end: str) -> None:
-    command = [sys.executable, "-c", FORGETFUL + end, pickle.dumps(client).hex()]
+def test_pending_appends_are_flushed_at_exit(client: DfsClient, end: str) -> None:
+    command = [sys.executable, "-c", APPEND_WITHOUT_FLUSH + end, pickle.dumps(client).hex()]
     done = subprocess.run(command, check=True, capture_output=True, text=True)
     assert not done.stderr
     assert client.read_file("/forgotten")[1] == b"".join(b"%04d" % number for number in range(5000))
     client.delete("/forgotten")
 
 
-# --- what is given ------------------------------------------------------------------------------------------------
+# --- arguments ----------------------------------------------------------------------------------------------
 
 
-def test_paths_and_contents_may_be_given_in_every_usual_way(client: DfsClient, tmp_path: Path) -> None:
+def test_all_common_path_and_content_types_are_accepted(client: DfsClient, tmp_path: Path) -> None:
     local = tmp_path / "local"
     local.write_bytes(b"content")
     client.make_directory(Path("/ways"))
@@ -92,12 +92,12 @@ def test_paths_and_contents_may_be_given_in_every_usual_way(client: DfsClient, t
         lambda _: DfsClient("cluster.ini"),  # type: ignore[arg-type]
     ],
 )
-def test_what_cannot_be_meant_is_refused_in_words(client: DfsClient, misused: Callable[[DfsClient], object]) -> None:
+def test_invalid_argument_types_get_a_clear_error(client: DfsClient, misused: Callable[[DfsClient], object]) -> None:
     with pytest.raises((InvalidArgument, InvalidName), match=r"give|UTF-8|connect"):
         misused(client)
 
 
-def test_a_directory_is_listed_from_a_name_on(client: DfsClient) -> None:
+def test_list_supports_after_and_limit(client: DfsClient) -> None:
     for name in "abcde":
         client.touch(client.make_directory("/names", parents=True).path + "/" + name)
 
@@ -109,16 +109,14 @@ def test_a_directory_is_listed_from_a_name_on(client: DfsClient) -> None:
     )
 
 
-def test_a_subtree_is_walked_in_pages_in_the_order_of_its_directories(
-    client: DfsClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_walk_is_paged_and_in_directory_order(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     for path in ["a/b/c", "a/b.c", "a/b/d/e", "a/z", "b"]:
         client.put(path.encode(), f"/tree/{path}", parents=True)
     expected = [f"/tree/{path}" for path in ["a", "a/b", "a/b/c", "a/b/d", "a/b/d/e", "a/b.c", "a/z", "b"]]
     assert list(client.walk("/tree")) == [(path, client.stat(path)) for path in expected]
     monkeypatch.setattr("dfs.net.messages.LIST_LIMIT_MAX", 1)
     assert [path for path, _ in client.walk("/tree")] == expected
-    assert [path for path, _ in client._walk_by_directory("/tree")] == expected, "as with masters of earlier releases"
+    assert [path for path, _ in client._walk_by_directory("/tree")] == expected, "the fallback for older masters"
     assert [path for path, _ in client.walk("/tree/b")] == ["/tree/b"]
     walk = client.walk("/tree")
     next(walk)
@@ -129,7 +127,7 @@ def test_a_subtree_is_walked_in_pages_in_the_order_of_its_directories(
 # --- errors -------------------------------------------------------------------------------------------------------
 
 
-def test_errors_have_the_numbers_and_names_of_pythons_own(client: DfsClient, tmp_path: Path) -> None:
+def test_errors_have_errno_and_filename_like_oserror(client: DfsClient, tmp_path: Path) -> None:
     client.put(b"", "/errors/file", parents=True)
     calls: list[tuple[Callable[[], object], int, str, str | None]] = [
         (lambda: client.stat("/nothing"), errno.ENOENT, "/nothing", None),
@@ -144,7 +142,7 @@ def test_errors_have_the_numbers_and_names_of_pythons_own(client: DfsClient, tmp
         (lambda: client.put(tmp_path, "/x"), errno.EISDIR, str(tmp_path), None),
     ]
     for call, number, name, second in calls:
-        with pytest.raises(OSError) as caught:  # noqa: PT011 - of each kind
+        with pytest.raises(OSError) as caught:  # noqa: PT011 - the subclass varies
             call()
         for error in (caught.value, pickle.loads(pickle.dumps(caught.value))):
             assert isinstance(error, DfsError)
@@ -153,10 +151,10 @@ def test_errors_have_the_numbers_and_names_of_pythons_own(client: DfsClient, tmp
             assert str(error) == error.message
 
 
-# --- where the cluster is -----------------------------------------------------------------------------------------
+# --- finding the cluster ------------------------------------------------------------------------------------
 
 
-def test_a_client_connects_to_the_cluster_that_the_command_line_uses(
+def test_connect_finds_the_same_cluster_as_the_cli(
     shared: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -176,7 +174,7 @@ def test_a_client_connects_to_the_cluster_that_the_command_line_uses(
         DfsClient.connect("other.ini")
 
 
-def test_a_pickled_client_is_one_of_the_same_cluster(shared: MemoryCluster, client: DfsClient) -> None:
+def test_pickled_client_reconnects_and_omits_the_secret(shared: MemoryCluster, client: DfsClient) -> None:
     client.touch("/pickled")
     data = pickle.dumps(client)
     with pickle.loads(data) as again:
@@ -184,10 +182,10 @@ def test_a_pickled_client_is_one_of_the_same_cluster(shared: MemoryCluster, clie
     assert shared.access().secret_file.read_bytes().strip() not in data
 
 
-# --- many at once -----------------------------------------------------------------------------------------------------
+# --- batches ------------------------------------------------------------------------------------------------
 
 
-def test_many_files_go_and_come_by_a_few_calls(client: DfsClient, tmp_path: Path) -> None:
+def test_batch_put_and_get_round_trip(client: DfsClient, tmp_path: Path) -> None:
     files = {f"/many/{number // 10}/{number}": os.urandom(100 * number) for number in range(60)}
     files["/many/large"] = os.urandom(2 << 20)
     files["/many/empty"] = b""
@@ -201,7 +199,7 @@ def test_many_files_go_and_come_by_a_few_calls(client: DfsClient, tmp_path: Path
     assert client.get_many(["/many/held", "/many/local", "/many/held"]) == {"/many/held": b"2", "/many/local": b"1"}
 
 
-def test_many_files_keep_their_times_whatever_their_sizes(client: DfsClient, tmp_path: Path) -> None:
+def test_put_many_preserves_mtimes_for_all_sizes(client: DfsClient, tmp_path: Path) -> None:
     for name, size in [("small", 3), ("large", 3 << 20)]:
         (tmp_path / name).write_bytes(bytes(size))
         os.utime(tmp_path / name, (5, 5))
@@ -210,7 +208,7 @@ def test_many_files_keep_their_times_whatever_their_sizes(client: DfsClient, tmp
     assert [status.mtime_ms for status in client.list("/timed")] == [5000, 5000]
 
 
-def test_many_files_are_found_through_symbolic_links(client: DfsClient) -> None:
+def test_get_many_follows_symlinks(client: DfsClient) -> None:
     client.put_many({"/linked/in/a": b"1", "/linked/in/b": b"2"}, parents=True)
     client.symlink("in", "/linked/there")
     client.symlink("in/a", "/linked/one")
@@ -219,7 +217,7 @@ def test_many_files_are_found_through_symbolic_links(client: DfsClient) -> None:
     assert [path for path, _ in client.walk("/linked/there")] == ["/linked/there/a", "/linked/there/b"]
 
 
-def test_of_many_files_each_fails_by_itself(client: DfsClient) -> None:
+def test_files_of_a_batch_fail_independently(client: DfsClient) -> None:
     client.put(b"old", "/each/old", parents=True)
     with pytest.raises(AlreadyExists, match="/each/old"):
         client.put_many({"/each/new": b"1", "/each/old": b"2", "/each/large": bytes(2 << 20)})
@@ -237,9 +235,7 @@ def test_of_many_files_each_fails_by_itself(client: DfsClient) -> None:
         client.put_many({"/each/stream": io.BytesIO()})
 
 
-def test_many_files_are_read_in_pages_and_from_masters_of_earlier_releases(
-    client: DfsClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_get_many_pages_and_falls_back_for_older_masters(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     files = {f"/pages/{number}": os.urandom(number) for number in range(20)}
     client.put_many(files, parents=True)
     with monkeypatch.context() as patch:
@@ -255,13 +251,13 @@ def test_many_files_are_read_in_pages_and_from_masters_of_earlier_releases(
     assert client.get_many(files) == files
 
 
-def test_many_files_are_fetched_into_local_ones(client: DfsClient, tmp_path: Path) -> None:
+def test_get_files_writes_local_files(client: DfsClient, tmp_path: Path) -> None:
     files = {f"/fetched/{number}": os.urandom(100 * number) for number in range(30)}
     files["/fetched/large"] = os.urandom(2 << 20)
     client.put_many(files, parents=True)
-    heard: list[str] = []
-    client.get_files({path: tmp_path / path[9:] for path in files}, lambda path, _: heard.append(path))
-    assert sorted(heard) == sorted(files)
+    reported: list[str] = []
+    client.get_files({path: tmp_path / path[9:] for path in files}, lambda path, _: reported.append(path))
+    assert sorted(reported) == sorted(files)
     assert {f"/fetched/{path.name}": path.read_bytes() for path in tmp_path.iterdir()} == files
     with pytest.raises(NotFound):
         client.get_files({"/fetched/none": tmp_path / "none", "/fetched/1": tmp_path / "one"})
@@ -269,19 +265,19 @@ def test_many_files_are_fetched_into_local_ones(client: DfsClient, tmp_path: Pat
 
 
 @pytest.mark.parametrize("size", [3, 3 << 20], ids=["small", "large"])
-def test_a_file_that_cannot_be_made_here_is_not_called_fetched(client: DfsClient, tmp_path: Path, size: int) -> None:
+def test_get_files_does_not_report_a_failed_file_as_done(client: DfsClient, tmp_path: Path, size: int) -> None:
     client.put(bytes(size), "/unmade/file", parents=True, overwrite=True)
     client.make_directory("/unmade/directory", parents=True)
     (tmp_path / "directory").mkdir()
     (tmp_path / "file").touch()
-    heard: list[str] = []
+    reported: list[str] = []
     with pytest.raises(IsADirectoryError):
-        client.get_files({"/unmade/file": tmp_path / "directory"}, lambda path, _: heard.append(path))
+        client.get_files({"/unmade/file": tmp_path / "directory"}, lambda path, _: reported.append(path))
     with pytest.raises(AlreadyExists):
-        client.get_files({"/unmade/directory": tmp_path / "file"}, lambda path, _: heard.append(path))
-    assert not heard
+        client.get_files({"/unmade/directory": tmp_path / "file"}, lambda path, _: reported.append(path))
+    assert not reported
 
 
-def test_status_and_bytes_of_a_file_are_of_one_version(client: DfsClient) -> None:
+def test_read_file_returns_matching_status_and_content(client: DfsClient) -> None:
     stored = client.put(b"content", "/one")
     assert client.read_file("/one") == (stored, b"content")

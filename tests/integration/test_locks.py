@@ -1,4 +1,4 @@
-"""Does a lock keep others out, whoever asks in whatever way? A cluster in memory."""
+"""Advisory locks through the library and `dfs lock`. Uses an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def is_free(client: DfsClient, path: str, *, shared: bool = False) -> bool:
         return False
 
 
-def test_only_one_program_at_a_time_has_a_lock(client: DfsClient, other: DfsClient) -> None:
+def test_exclusive_lock_has_one_holder(client: DfsClient, other: DfsClient) -> None:
     with client.lock("/one"):
         assert not is_free(other, "/one")
         assert not is_free(client, "/one", shared=True)
@@ -58,14 +58,26 @@ def test_only_one_program_at_a_time_has_a_lock(client: DfsClient, other: DfsClie
     assert is_free(other, "/renamed")
 
 
-def test_shared_locks_keep_only_exclusive_ones_out(client: DfsClient, other: DfsClient) -> None:
+def test_shared_lock_blocks_only_exclusive_locks(client: DfsClient, other: DfsClient) -> None:
     with client.lock("/shared", shared=True):
         assert is_free(other, "/shared", shared=True)
         assert not is_free(other, "/shared")
 
 
-def test_who_waits_gets_in_when_the_block_ends_however_it_does(client: DfsClient, other: DfsClient) -> None:
-    got = threading.Event()
+def test_waiter_acquires_the_lock_when_the_holder_raises(
+    client: DfsClient, other: DfsClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    got, is_waiting = threading.Event(), threading.Event()
+    blocker = other._locks.blocker
+
+    def poll(lock: FileLock) -> m.LockReply:
+        """Record that the waiter was refused and has found the lock still held."""
+        reply = blocker(lock)
+        if reply.blocker is not None:
+            is_waiting.set()
+        return reply
+
+    monkeypatch.setattr(other._locks, "blocker", poll)
 
     def wait() -> None:
         with other.lock("/queue", timeout_s=20):
@@ -74,7 +86,8 @@ def test_who_waits_gets_in_when_the_block_ends_however_it_does(client: DfsClient
     def fail() -> None:
         with client.lock("/queue"):
             thread.start()
-            assert not got.wait(0.1)
+            assert is_waiting.wait(20)
+            assert not got.is_set()
             raise KeyError
 
     thread = threading.Thread(target=wait)
@@ -84,7 +97,7 @@ def test_who_waits_gets_in_when_the_block_ends_however_it_does(client: DfsClient
     assert got.is_set()
 
 
-def test_many_clients_that_count_under_a_lock_count_right(shared: MemoryCluster) -> None:
+def test_lock_serializes_concurrent_clients(shared: MemoryCluster) -> None:
     counted = []
 
     def count() -> None:
@@ -104,7 +117,7 @@ def test_many_clients_that_count_under_a_lock_count_right(shared: MemoryCluster)
     assert counted == list(range(20))
 
 
-def test_a_client_that_ends_leaves_no_lock(shared: MemoryCluster, client: DfsClient) -> None:
+def test_closing_a_client_releases_its_locks(shared: MemoryCluster, client: DfsClient) -> None:
     gone = shared.client()
     held = gone.lock("/left")
     held.__enter__()
@@ -113,7 +126,7 @@ def test_a_client_that_ends_leaves_no_lock(shared: MemoryCluster, client: DfsCli
     assert is_free(client, "/left")
 
 
-def test_a_process_goes_on_with_the_locks_of_one_that_was_killed(
+def test_client_resumes_the_locks_of_a_killed_process(
     shared: MemoryCluster, client: DfsClient, other: DfsClient
 ) -> None:
     killed = shared.client()
@@ -128,12 +141,12 @@ def test_a_process_goes_on_with_the_locks_of_one_that_was_killed(
     killed.close()
 
 
-def test_a_lock_is_renewed_and_whoever_lost_it_hears_of_that(
+def test_expired_lock_raises_conflict_in_its_holder(
     shared: MemoryCluster, client: DfsClient, other: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = shared.master("m1")
 
-    def expire() -> None:  # everybody who was not heard since the one before
+    def expire() -> None:  # expires every holder that has not renewed since the previous call
         shared.run(master.service.leadership.propose_or_raise(ExpireLocks(1, 1, 100)))
 
     def work() -> None:
@@ -148,8 +161,10 @@ def test_a_lock_is_renewed_and_whoever_lost_it_hears_of_that(
         assert not is_free(other, "/renewed")
 
 
-def act_at_first(patch: pytest.MonkeyPatch, kind: type[m.Mutation], act: Callable[[locks.LockHolder], None]) -> None:
-    """Let something happen when the first change of a kind was made, before its program hears of it."""
+def after_first_mutation(
+    patch: pytest.MonkeyPatch, kind: type[m.Mutation], act: Callable[[locks.LockHolder], None]
+) -> None:
+    """Run `act` after the first mutation of type `kind` is applied, before the client sees the reply."""
     change, done = locks.LockHolder._change, []
 
     def changed(holder: locks.LockHolder, build: Callable[[CallId], m.Mutation], reply: type[Any]) -> Any:
@@ -162,7 +177,7 @@ def act_at_first(patch: pytest.MonkeyPatch, kind: type[m.Mutation], act: Callabl
     patch.setattr(locks.LockHolder, "_change", changed)
 
 
-def test_a_lock_that_could_not_be_given_back_is_free_soon(
+def test_failed_unlock_is_retried_in_the_background(
     client: DfsClient, other: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_holder: locks.LockHolder, _build: object, _reply: object) -> None:
@@ -179,27 +194,27 @@ def test_a_lock_that_could_not_be_given_back_is_free_soon(
         pass
 
 
-def test_silent_masters_are_waited_for_once_by_who_wants_a_lock(
-    client: DfsClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lock_waits_only_once_for_unresponsive_masters(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[object] = []
 
-    def wait_in_vain(_holder: locks.LockHolder, build: object, _reply: object) -> None:
+    def time_out(_holder: locks.LockHolder, build: object, _reply: object) -> None:
         waits.append(build)
         raise DeadlineExceeded("the masters are away")
 
     with monkeypatch.context() as patch:
-        patch.setattr(locks.LockHolder, "_change", wait_in_vain)
+        patch.setattr(locks.LockHolder, "_change", time_out)
         with pytest.raises(DeadlineExceeded), client.lock("/away"):
             pass
         assert len(waits) == 1
 
 
-def test_a_lock_that_came_while_its_client_began_anew_is_taken_anew(
+def test_lock_granted_during_a_lease_expiry_is_acquired_again(
     client: DfsClient, other: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    act_at_first(
-        monkeypatch, m.LockFile, lambda holder: holder._lose(holder.id, Conflict("heard before the lock came"))
+    after_first_mutation(
+        monkeypatch,
+        m.LockFile,
+        lambda holder: holder._lose(holder.id, Conflict("lease expired before the grant arrived")),
     )
     with client.lock("/anew", timeout_s=10):
         assert len(client._ask(m.ListLocks(client._locks.id), m.ListLocksReply).locks) == 1

@@ -1,4 +1,4 @@
-"""Does each everyday verb ask the masters for each thing once? A cluster in memory, on real sockets."""
+"""Common commands send no redundant requests to the masters. Uses an in-memory cluster on real sockets."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from dfs.net.messages import Message
 from tests.support.in_process.cluster import MemoryCluster
 
 MIB = 1024 * 1024
-LARGE_FILES = 3  # in the local directory `tree`, beside ten small ones
+LARGE_FILES = 3  # in the local directory `tree`, in addition to ten small files
 
-# What is typed, its exit code, and what the masters hear. /f and /d/f exist. A larger file than 1 MiB is checked before
-# its bytes travel: by a look at its name, unless the verb has had one, and at the quotas above it.
-VERBS = (
+# Command line, exit code and expected requests. /f and /d/f exist. Before it uploads a file over 1 MiB, the client
+# checks the quotas and the destination name, unless the command has already looked that name up.
+COMMANDS = (
     ("put small /new", 0, "Stat Allocate CommitFile"),
     ("put small /d", 0, "Stat Allocate CommitFile"),
     ("put -f small /f", 0, "Stat Allocate CommitFile"),
@@ -39,12 +39,12 @@ VERBS = (
     ("put -T large /f", 1, "Stat"),
     ("put large /none/new", 3, "Stat ListQuotas"),
     ("put - /new", 0, "Stat Allocate CommitFile"),
-    ("append small /f", 0, "Stat Allocate AppendExtents"),  # the first tells on how many servers the file is
+    ("append small /f", 0, "Stat Allocate AppendExtents"),  # Stat returns the file's replication
     ("append small /new", 0, "Stat Allocate AppendExtents"),
     ("append large /f", 0, "Stat ListQuotas Allocate AppendExtents"),
     ("append large /none/new", 3, "Stat ListQuotas"),
     ("append --lines small /f", 0, "OpenTail"),
-    ("get /f back", 0, "Stat Locate"),  # the first tells files from directories, and the size for the progress bar
+    ("get /f back", 0, "Stat Locate"),  # Stat returns the file type, and the size for the progress bar
     ("get /f -", 0, "Locate"),
     ("get -r /d back", 0, "Stat LocateMany"),
     ("cat /f", 0, "Locate"),
@@ -68,8 +68,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]
 
 
 @pytest.fixture
-def heard(cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Prepare local and remote files; return the list of all that clients ask the masters from now on."""
+def requests(cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Prepare local and remote files. Return a list that records all later requests to the masters."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "tree").mkdir()
     for name in ("small", *(f"tree/small{number}" for number in range(10))):
@@ -84,59 +84,59 @@ def heard(cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     names: list[str] = []
     call = Masters.call_reporting_resends
 
-    def noted(masters: Masters, message: Message, *arguments: Any, **options: Any) -> tuple[Message, bool]:
+    def recording(masters: Masters, message: Message, *arguments: Any, **options: Any) -> tuple[Message, bool]:
         names.append(type(message).__name__)
         return call(masters, message, *arguments, **options)
 
-    monkeypatch.setattr(Masters, "call_reporting_resends", noted)
+    monkeypatch.setattr(Masters, "call_reporting_resends", recording)
     return names
 
 
-def typed(cluster: MemoryCluster, line: str) -> int:
-    """Run one command line with a client of its own; return its exit code."""
+def run_command(cluster: MemoryCluster, line: str) -> int:
+    """Run one command line with a new client and return its exit code."""
     with cluster.client() as client:
         runner = CliRunner(env={"DFS_SETTINGS": "metadata.json"})
         return runner.invoke(cli, line.split(), input=b"stdin", obj=Cli(client=client)).exit_code
 
 
-@pytest.mark.parametrize(("line", "code", "calls"), VERBS, ids=[line for line, _, _ in VERBS])
-def test_a_verb_asks_the_masters_for_each_thing_once(
-    cluster: MemoryCluster, heard: list[str], line: str, code: int, calls: str
+@pytest.mark.parametrize(("line", "code", "calls"), COMMANDS, ids=[line for line, _, _ in COMMANDS])
+def test_command_sends_no_redundant_requests(
+    cluster: MemoryCluster, requests: list[str], line: str, code: int, calls: str
 ) -> None:
-    assert typed(cluster, line) == code
-    assert " ".join(heard) == calls
+    assert run_command(cluster, line) == code
+    assert " ".join(requests) == calls
 
 
-def test_a_tree_costs_calls_for_its_large_files_only(cluster: MemoryCluster, heard: list[str]) -> None:
-    assert typed(cluster, "put -r tree /") == 0
-    counts = Counter(heard)
+def test_put_r_makes_per_file_requests_only_for_large_files(cluster: MemoryCluster, requests: list[str]) -> None:
+    assert run_command(cluster, "put -r tree /") == 0
+    counts = Counter(requests)
     assert counts.pop("Allocate") <= 1 + LARGE_FILES
     each = dict.fromkeys(("Stat", "ListQuotas", "CommitFile"), LARGE_FILES)
     assert counts == Counter(each) + Counter(("Stat", "MakeDirectory", "CommitMany"))
 
 
-def test_a_name_that_was_free_a_moment_ago_is_looked_up_again_by_the_next_put(
-    cluster: MemoryCluster, heard: list[str], tmp_path: Path
+def test_put_does_not_reuse_an_earlier_negative_lookup(
+    cluster: MemoryCluster, requests: list[str], tmp_path: Path
 ) -> None:
     with cluster.client() as client:
         assert not client.exists("/new")
         client.put(tmp_path / "large", "/new")
-        heard.clear()
+        requests.clear()
         with pytest.raises(FileExistsError):
             client.put(tmp_path / "large", "/new")
-    assert heard == ["Stat"]
+    assert requests == ["Stat"]
 
 
-def test_a_full_quota_refuses_before_bytes_travel_and_not_what_takes_the_place_of_as_much(
-    cluster: MemoryCluster, heard: list[str], tmp_path: Path
+def test_full_quota_refuses_before_the_upload_but_allows_a_same_size_replacement(
+    cluster: MemoryCluster, requests: list[str], tmp_path: Path
 ) -> None:
     with cluster.client() as client:
         client.put(tmp_path / "large", "/d/large")
         client.quotas.set("/d", stored_size=7 * MIB)  # its replicas take 6 MiB
-        heard.clear()
+        requests.clear()
         with pytest.raises(QuotaExceeded):
             client.put(tmp_path / "large", "/d/another")
-        assert heard == ["Stat", "ListQuotas"]
+        assert requests == ["Stat", "ListQuotas"]
         assert client.exists("/d/large")
         client.put(tmp_path / "large", "/d/large", overwrite=True)
-        assert heard[-2:] == ["Allocate", "CommitFile"]
+        assert requests[-2:] == ["Allocate", "CommitFile"]

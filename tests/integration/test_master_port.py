@@ -1,4 +1,4 @@
-"""Masters at real ports: the service behind AioServer, asked through AioChannel, over the in-memory log."""
+"""The master service behind AioServer, called through AioChannel on real ports, with an in-memory log."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.in_process.masters import MasterTrio
 
 
 class Ports:
-    """The masters of a trio, each listening at a free port of loopback."""
+    """Three masters, each listening on a free loopback port."""
 
     def __init__(self, trio: MasterTrio) -> None:
         self.trio = trio
@@ -89,7 +89,7 @@ async def version(ports: Ports, name: str) -> str:
     return reply.master.version
 
 
-def test_many_calls_at_once_on_one_connection_all_get_their_own_reply() -> None:
+def test_concurrent_calls_on_one_connection_get_their_own_replies() -> None:
     async def test() -> None:
         trio = MasterTrio()
         async with Ports(trio) as ports:
@@ -101,7 +101,7 @@ def test_many_calls_at_once_on_one_connection_all_get_their_own_reply() -> None:
     asyncio.run(test())
 
 
-def test_a_handler_that_breaks_harms_no_other_call() -> None:
+def test_failed_call_does_not_affect_other_calls() -> None:
     async def test() -> None:
         trio = MasterTrio()
         async with Ports(trio) as ports:

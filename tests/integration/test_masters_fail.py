@@ -1,4 +1,4 @@
-"""Do names and files survive the death of masters? Real processes, kill -9."""
+"""The namespace and file data survive master failures. Uses real processes and kill -9."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import DfsError, NoQuorum
 from dfs.testing.cluster import ClusterUnderTest
 
@@ -24,16 +23,16 @@ PIECES = 32
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    folder = tmp_path_factory.mktemp("masters")
-    with ClusterUnderTest(folder, chunk_size=8 << 20) as running:
+    directory = tmp_path_factory.mktemp("masters")
+    with ClusterUnderTest(directory, chunk_size=8 << 20) as running:
         yield running
-    for chunks in folder.glob("cluster/c[1-4]"):  # much; the logs stay
+    for chunks in directory.glob("cluster/c[1-4]"):  # free the disk space, but keep the logs
         shutil.rmtree(chunks)
 
 
 @pytest.fixture
 def cluster(shared: ClusterUnderTest) -> ClusterUnderTest:
-    """Return the cluster of all tests here, whole again whatever the last one did; each has paths of its own."""
+    """Return the shared cluster with all nodes running again. Each test uses its own paths."""
     for name in shared.local.pids():
         shared.kill(name, signal.SIGCONT)
     shared.up()
@@ -41,7 +40,7 @@ def cluster(shared: ClusterUnderTest) -> ClusterUnderTest:
 
 
 def write_pieces(path: Path) -> None:
-    """Write pieces of which no two are alike."""
+    """Write a file in which every piece is distinct."""
     rest = random.Random(PIECES).randbytes(PIECE_SIZE - 8)
     with path.open("wb") as file:
         for number in range(PIECES):
@@ -69,8 +68,8 @@ def test_leader_killed_in_the_middle_of_a_large_put_loses_nothing(cluster: Clust
             assert not file.read(1)
 
 
-def test_leader_killed_during_1000_small_calls_loses_and_doubles_nothing(cluster: ClusterUnderTest) -> None:
-    """Every acknowledged call took effect exactly once, though three leaders die meanwhile."""
+def test_calls_apply_exactly_once_across_leader_crashes(cluster: ClusterUnderTest) -> None:
+    """Every acknowledged call takes effect exactly once while three leaders are killed."""
     killed: list[str] = []
     with cluster.client() as client:
         client.make_directory("/calls")
@@ -80,7 +79,7 @@ def test_leader_killed_during_1000_small_calls_loses_and_doubles_nothing(cluster
                 cluster.kill(killed[-1])
             if number in (175, 325, 475):
                 cluster.start(killed[-1])
-            # Neither call forgives a doubled effect: mkdir would say AlreadyExists, a second rename NotFound.
+            # A duplicate would fail: mkdir with AlreadyExists, rename with NotFound.
             client.make_directory(f"/calls/{number}")
             client.rename(f"/calls/{number}", f"/calls/renamed-{number}")
         names = [entry.path for entry in client.list("/calls")]
@@ -98,7 +97,7 @@ def test_calls_resume_after_the_death_of_any_one_master(cluster: ClusterUnderTes
         assert [entry.path for entry in client.list("/alone")] == ["without-m1", "without-m2", "without-m3"]
 
 
-def test_two_masters_dead_is_a_clear_error_and_heals_when_one_is_back(cluster: ClusterUnderTest) -> None:
+def test_quorum_loss_gives_a_clear_error_and_recovers(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         client.make_directory("/before")
     cluster.kill("m1")
@@ -126,7 +125,7 @@ def test_a_paused_leader_is_replaced_and_its_return_is_harmless(cluster: Cluster
         assert [entry.path for entry in client.list("/paused")] == ["first", "second", "third"]
 
 
-def test_everything_killed_at_once_loses_nothing_acknowledged(cluster: ClusterUnderTest, tmp_path: Path) -> None:
+def test_killing_all_nodes_loses_nothing_acknowledged(cluster: ClusterUnderTest, tmp_path: Path) -> None:
     content = os.urandom(20 << 20)
     with cluster.client() as client:
         client.put(io.BytesIO(content), "/file")
@@ -142,7 +141,7 @@ def test_everything_killed_at_once_loses_nothing_acknowledged(cluster: ClusterUn
         assert [b"".join(client.read(f"/small-{n}")) for n in range(100)] == [str(n).encode() for n in range(100)]
 
 
-def test_all_masters_restarted_politely_serve_the_same_tree(cluster: ClusterUnderTest) -> None:
+def test_namespace_survives_a_clean_restart_of_all_masters(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         client.make_directory("/a/b/c", parents=True)
     for name in ("m1", "m2", "m3"):
@@ -154,10 +153,8 @@ def test_all_masters_restarted_politely_serve_the_same_tree(cluster: ClusterUnde
         assert client.stat("/a/b/c").path == "/a/b/c"
 
 
-def test_a_leader_is_found_again_within_the_deadline_of_one_call(cluster: ClusterUnderTest) -> None:
-    with cluster.client() as client:
+def test_new_leader_is_found_within_the_timeout_of_one_call(cluster: ClusterUnderTest) -> None:
+    with cluster.client(timeout_s=30) as client:
         client.make_directory("/x")
         cluster.kill(cluster.leader())
-        deadline = Deadline.after(30)
-        client.stat("/x")
-        assert not deadline.has_passed
+        assert client.stat("/x").path == "/x"

@@ -1,6 +1,6 @@
-"""Can an administrator replace, hand over, export and import the masters of a real cluster without losing a name?
+"""Replacing masters, transferring leadership, and export and import on a real cluster lose no metadata.
 
-One cluster lives through all of it; every test finds all of its nodes running.
+The tests share one cluster. Each starts with all nodes running.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ WAIT_S = 60.0
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    folder = tmp_path_factory.mktemp("masters")
-    with ClusterUnderTest(folder, chunk_servers=1, settings={"replication": "1"}) as running:
+    directory = tmp_path_factory.mktemp("masters")
+    with ClusterUnderTest(directory, chunk_servers=1, settings={"replication": "1"}) as running:
         fill(running)
         yield running
 
@@ -38,7 +38,7 @@ def cluster(shared: ClusterUnderTest) -> ClusterUnderTest:
 
 @pytest.fixture
 def paths(cluster: ClusterUnderTest) -> list[str]:
-    """All paths, in the order of a walk."""
+    """All paths, in walk order."""
     with cluster.client() as client:
         return [path for path, _ in client.walk("/")]
 
@@ -49,7 +49,7 @@ def statuses(cluster: ClusterUnderTest) -> dict[str, MasterStatus]:
 
 
 def status_of(cluster: ClusterUnderTest, name: str) -> MasterStatus:
-    """Return what a master says of itself, waiting for it: it may have to start on a busy machine."""
+    """Return a master's status, waiting for it to start if necessary."""
     found: dict[str, MasterStatus] = {}
 
     def answers() -> bool:
@@ -69,7 +69,7 @@ def fill(cluster: ClusterUnderTest) -> None:
         client.delete("/d2/gone")
 
 
-def check_whole(cluster: ClusterUnderTest, paths: list[str]) -> None:
+def check_intact(cluster: ClusterUnderTest, paths: list[str]) -> None:
     with cluster.client() as client:
         assert [path for path, _ in client.walk("/")] == paths
         assert b"".join(client.read("/d1/file")) == CONTENT
@@ -77,7 +77,7 @@ def check_whole(cluster: ClusterUnderTest, paths: list[str]) -> None:
 
 
 def replace(cluster: ClusterUnderTest, name: str) -> None:
-    """Kill a master, empty its folder, start it again and wait until it is a member that has all."""
+    """Kill a master, wipe its data directory, restart it and wait until it has caught up as a follower."""
     cluster.kill(name)
     shutil.rmtree(cluster.config.master(name).data_dir)
     cluster.start(name)
@@ -90,29 +90,27 @@ def replace(cluster: ClusterUnderTest, name: str) -> None:
     wait_until(is_back, WAIT_S, f"{name} is back")
 
 
-def test_a_master_killed_and_wiped_is_replaced_and_another_may_die_then(
-    cluster: ClusterUnderTest, paths: list[str]
-) -> None:
+def test_wiped_master_rejoins_and_counts_toward_the_quorum(cluster: ClusterUnderTest, paths: list[str]) -> None:
     leader = cluster.leader()
     replaced, *_ = (name for name in ("m2", "m3", "m1") if name != leader)
     replace(cluster, replaced)
     cluster.kill(leader)
-    check_whole(cluster, paths)
+    check_intact(cluster, paths)
     with cluster.client() as client:
         client.make_directory("/zz")
     cluster.start(leader)
     cluster.wait_healthy(WAIT_S)
     cluster.kill(cluster.leader())
-    check_whole(cluster, [*paths, "/zz"])
+    check_intact(cluster, [*paths, "/zz"])
 
 
 def test_a_leader_killed_and_wiped_is_replaced_too(cluster: ClusterUnderTest, paths: list[str]) -> None:
     replace(cluster, cluster.leader())
-    check_whole(cluster, paths)
+    check_intact(cluster, paths)
 
 
-def test_an_empty_master_alone_with_one_that_lags_behind_undoes_nothing(cluster: ClusterUnderTest) -> None:
-    """Without the guard the two would elect a leader that has not heard of the last directory."""
+def test_wiped_and_lagging_masters_cannot_form_a_quorum(cluster: ClusterUnderTest) -> None:
+    """Without the guard, the two would elect a leader that lacks the last directory."""
     with cluster.client() as client:
         before = [entry.path for entry in client.list("/")]
     leader = cluster.leader()
@@ -136,7 +134,7 @@ def test_an_empty_master_alone_with_one_that_lags_behind_undoes_nothing(cluster:
     wait_until(lambda: status_of(cluster, wiped).role != "joining", WAIT_S, "the wiped master is a member")
 
 
-def test_admin_verbs_show_the_masters_and_hand_the_leadership_over(cluster: ClusterUnderTest, paths: list[str]) -> None:
+def test_admin_commands_list_masters_and_transfer_leadership(cluster: ClusterUnderTest, paths: list[str]) -> None:
     shown = json.loads(cluster.run_cli("admin", "masters", "--json").stdout)
     assert [master["name"] for master in shown] == ["m1", "m2", "m3"]
     assert {master["raft_address"] for master in shown} == {master.raft_address for master in cluster.config.masters}
@@ -149,7 +147,7 @@ def test_admin_verbs_show_the_masters_and_hand_the_leadership_over(cluster: Clus
     back = cluster.run_cli("admin", "transfer-leader", "--json")
     assert back.returncode == 0, back.stderr
     assert json.loads(back.stdout)["old_leader"] == target
-    check_whole(cluster, paths)
+    check_intact(cluster, paths)
     unknown = cluster.run_cli("admin", "transfer-leader", "m9")
     assert unknown.returncode == 1
     assert b"master 'm9' is unknown or unreachable; reachable masters: m1, m2, m3" in unknown.stderr
@@ -159,7 +157,7 @@ def test_admin_verbs_show_the_masters_and_hand_the_leadership_over(cluster: Clus
     assert f"{old}    silent" in table.stdout.decode()
 
 
-def test_checkpoints_are_written_when_asked_for(cluster: ClusterUnderTest) -> None:
+def test_admin_checkpoint_writes_checkpoints(cluster: ClusterUnderTest) -> None:
     done = cluster.run_cli("admin", "checkpoint", "--all", "--json")
     written = json.loads(done.stdout)
     assert [one["master"] for one in written] == ["m1", "m2", "m3"]
@@ -170,14 +168,12 @@ def test_checkpoints_are_written_when_asked_for(cluster: ClusterUnderTest) -> No
     assert cluster.run_cli("admin", "checkpoint", "m9").returncode == 1
 
 
-def test_an_exported_state_starts_a_new_cluster_that_exports_the_same(
-    cluster: ClusterUnderTest, paths: list[str]
-) -> None:
+def test_export_and_import_round_trip(cluster: ClusterUnderTest, paths: list[str]) -> None:
     exported = cluster.folder / "state.jsonl"
     done = cluster.run_cli("admin", "export", str(exported))
     assert done.returncode == 0, done.stderr
     lines = exported.read_bytes().splitlines()
-    assert cluster.run_cli("admin", "export", str(exported)).returncode == 1, "it does not replace a file"
+    assert cluster.run_cli("admin", "export", str(exported)).returncode == 1, "export does not overwrite a file"
     in_use = cluster.run_cli("admin", "import", str(exported))
     assert in_use.returncode == 1
     assert b"is not empty" in in_use.stderr
@@ -193,19 +189,19 @@ def test_an_exported_state_starts_a_new_cluster_that_exports_the_same(
     assert not any(master.data_dir.exists() for master in cluster.config.masters)
     assert cluster.run_cli("admin", "import", str(exported)).returncode == 0
     cluster.up()
-    check_whole(cluster, paths)
+    check_intact(cluster, paths)
     again = cluster.run_cli("admin", "export").stdout.splitlines()
     assert stable(again) == stable(lines)
-    assert clock(again) >= clock(lines), "it never goes back"
-    replace(cluster, "m2")  # its log begins after the imported state: it needs the checkpoint
+    assert clock(again) >= clock(lines), "the clock never goes backward"
+    replace(cluster, "m2")  # the log starts after the imported state, so m2 needs the checkpoint
     assert status_of(cluster, "m2").checkpoint_index > 0
     leader = cluster.leader()
     cluster.kill("m1" if leader == "m2" else leader)
-    check_whole(cluster, paths)
+    check_intact(cluster, paths)
 
 
 def stable(lines: list[bytes]) -> list[bytes]:
-    """Return the records that only a change of names makes different: not sessions, living writers and the clock."""
+    """Return the records that change only with the namespace: all but sessions, writers and the clock."""
     return [line for line in lines[1:-1] if json.loads(line)["type"] not in {"session", "writer", "clock"}]
 
 
@@ -215,7 +211,7 @@ def clock(lines: list[bytes]) -> int:
     return found
 
 
-def test_masters_tell_their_names_and_where_they_are(cluster: ClusterUnderTest) -> None:
+def test_masters_report_their_names_and_addresses(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         answers: list[MasterAnswer] = client.admin.masters()
     assert {answer.name: answer.address for answer in answers} == {m.name: m.address for m in cluster.config.masters}

@@ -1,4 +1,4 @@
-"""Do odd names and edge sizes work, in the library and through the command line? Real processes."""
+"""Unusual names and boundary sizes work in the library and the CLI. Uses real processes."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_a_path_of_4_kib_works_and_one_byte_more_is_a_clear_error(cluster: Clust
 @pytest.mark.parametrize(
     "size", [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK, 5 * CHUNK + 12345]
 )
-def test_edge_sizes_come_back_whole(cluster: ClusterUnderTest, tmp_path: Path, size: int) -> None:
+def test_boundary_sizes_round_trip(cluster: ClusterUnderTest, tmp_path: Path, size: int) -> None:
     content = random.Random(size).randbytes(size)
     source, target = tmp_path / "source", tmp_path / "target"
     source.write_bytes(content)
@@ -121,7 +121,7 @@ def test_10000_entries_in_one_directory_are_listed_once_each_in_order(cluster: C
         assert not client.exists("/many")
 
 
-def test_an_overwrite_is_seen_whole_or_not_at_all(cluster: ClusterUnderTest) -> None:
+def test_overwrite_is_atomic_for_readers(cluster: ClusterUnderTest) -> None:
     """A reader that opened the old file keeps reading old bytes; the next reader sees the new ones."""
     old, new = os.urandom(3 * CHUNK), os.urandom(2 * CHUNK)
     with cluster.client() as client:

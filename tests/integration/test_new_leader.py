@@ -1,4 +1,4 @@
-"""What does a cluster know from the first call that it answers?"""
+"""A new cluster applies its configuration before it answers the first call."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.timeout(120)
 
 
 @pytest.mark.parametrize("masters", [1, 3])
-def test_the_first_file_of_a_cluster_has_the_replication_that_is_configured(tmp_path: Path, masters: int) -> None:
+def test_first_file_gets_the_configured_replication(tmp_path: Path, masters: int) -> None:
     cluster = ClusterUnderTest(tmp_path, masters=masters, chunk_servers=1, settings={"replication": "5"})
     make_secret(cluster.config.secret_file)
     try:

@@ -1,4 +1,4 @@
-"""Does an open file give the right bytes in every way of reading it, by every path there is? A cluster in memory."""
+"""An open file returns correct data with every read method and transport. Uses an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -28,24 +28,22 @@ from dfs.net.blocking import Channel
 from dfs.net.messages import Locate, Message, encode
 from tests.support.in_process.cluster import MemoryCluster
 
-CHUNK = 512 * 1024  # larger than what shares a file with others
+CHUNK = 512 * 1024  # too large to be stored in a volume
 SIZE = 5 * CHUNK + 300_001
-WAYS = {  # local reads and second requests, off and on
+TRANSPORTS = {  # short-circuit and hedged reads, off and on
     "network": ReadRules(local=False, hedged=False),
     "hedged": ReadRules(local=False, hedged=True),
-    "handed over": ReadRules(local=True, hedged=False),
+    "short circuit": ReadRules(local=True, hedged=False),
     "all": ReadRules(local=True, hedged=True, rack="r1"),
 }
 
 
 @pytest.fixture(scope="module", autouse=True)
-def all_is_memory() -> Iterator[None]:
-    """A memory file cannot be asked what of it is in memory: all of it is."""
+def assume_cached() -> Iterator[None]:
+    """Disable the page cache residency check, which memfd files do not support."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(local_reads, "READ_FLAGS", 0)
-        patch.setattr(
-            local_reads, "SOCKET_TIMEOUT_S", 60.0
-        )  # doors that a busy machine is slow to open are used all the same
+        patch.setattr(local_reads, "SOCKET_TIMEOUT_S", 60.0)  # no fallback to TCP on a busy machine
         yield
 
 
@@ -65,15 +63,15 @@ def content(shared: MemoryCluster) -> bytes:
     return data
 
 
-@pytest.fixture(params=sorted(WAYS))
+@pytest.fixture(params=sorted(TRANSPORTS))
 def client(shared: MemoryCluster, request: pytest.FixtureRequest) -> Iterator[DfsClient]:
-    """A client for each way of reading; on the end it is checked that it read in that way."""
-    rules = WAYS[request.param]
+    """A client for each transport. The teardown checks that the client used that transport."""
+    rules = TRANSPORTS[request.param]
     with shared.client(reads=rules) as found:
         yield found
         counts = found.read_counts
         if rules.local:
-            assert counts.remote == 0, "an open file was there for every read"
+            assert counts.remote == 0, "every read was a short-circuit read"
         else:
             assert counts.local == 0
         if not rules.hedged:
@@ -82,9 +80,9 @@ def client(shared: MemoryCluster, request: pytest.FixtureRequest) -> Iterator[Df
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MemoryCluster]:
-    folder = tmp_path / "cluster"
-    folder.mkdir()
-    with MemoryCluster(folder, chunk_servers=3, chunk_size=CHUNK) as running:
+    directory = tmp_path / "cluster"
+    directory.mkdir()
+    with MemoryCluster(directory, chunk_servers=3, chunk_size=CHUNK) as running:
         yield running
 
 
@@ -97,25 +95,25 @@ def test_any_range_reads_back_as_it_was_written(client: DfsClient, content: byte
                 assert file.read_at(offset, length) == content[offset : offset + length], (offset, length)
 
 
-def test_a_vector_read_gives_each_range_its_bytes_in_any_order(client: DfsClient, content: bytes) -> None:
-    chance = random.Random(7)
-    ranges = [(chance.randrange(SIZE), chance.randrange(3 * BLOCK_SIZE)) for _ in range(200)]
+def test_vectored_read_accepts_ranges_in_any_order(client: DfsClient, content: bytes) -> None:
+    rng = random.Random(7)
+    ranges = [(rng.randrange(SIZE), rng.randrange(3 * BLOCK_SIZE)) for _ in range(200)]
     ranges += [ranges[0], (SIZE, 5), (3, 0)]
     with client.open("/data") as file:
         found = file.read_ranges(ranges)
     assert found == [content[offset : offset + length] for offset, length in ranges]
 
 
-def test_as_a_stream_it_reads_like_any_binary_file(client: DfsClient, content: bytes) -> None:
+def test_stream_reads_match_a_binary_file(client: DfsClient, content: bytes) -> None:
     with client.open("/data") as raw, io.BytesIO(content) as model:
         assert (raw.size, raw.readable(), raw.seekable(), raw.writable()) == (SIZE, True, True, False)
         file = io.BufferedReader(raw, 10_000)
-        chance = random.Random(11)
+        rng = random.Random(11)
         for _ in range(300):
-            if chance.random() < 0.2:
-                place = chance.choice([(chance.randrange(SIZE), 0), (-chance.randrange(SIZE), 2)])
+            if rng.random() < 0.2:
+                place = rng.choice([(rng.randrange(SIZE), 0), (-rng.randrange(SIZE), 2)])
                 assert file.seek(*place) == model.seek(*place)
-            length = chance.choice([1, 1000, 10_000, 70_000, CHUNK])
+            length = rng.choice([1, 1000, 10_000, 70_000, CHUNK])
             assert file.read(length) == model.read(length)
             assert file.tell() == model.tell()
         file.seek(0)
@@ -123,7 +121,7 @@ def test_as_a_stream_it_reads_like_any_binary_file(client: DfsClient, content: b
         assert file.read(1) == b""
 
 
-def test_raw_reads_in_a_row_are_fetched_ahead_and_seeking_away_ends_that(client: DfsClient, content: bytes) -> None:
+def test_sequential_reads_use_readahead_and_seek_cancels_it(client: DfsClient, content: bytes) -> None:
     before = set(threading.enumerate())
     with client.open("/data") as file:
         buffer = bytearray(50_000)
@@ -136,30 +134,32 @@ def test_raw_reads_in_a_row_are_fetched_ahead_and_seeking_away_ends_that(client:
         assert file.readall() == content[110:]
         assert file.readall() == b""
     left = [thread.name for thread in threading.enumerate() if thread not in before]
-    assert not [name for name in left if name.startswith("dfs-transfer")], "who fetches ahead ends with the stream"
+    assert not [name for name in left if name.startswith("dfs-transfer")], (
+        "readahead threads stop when the file is closed"
+    )
 
 
 def test_threads_read_one_open_file_at_the_same_time(client: DfsClient, content: bytes) -> None:
-    def look(seed: int) -> bool:
-        chance = random.Random(seed)
-        places = [(chance.randrange(SIZE), chance.randrange(20_000)) for _ in range(40)]
-        return all(file.read_at(offset, length) == content[offset : offset + length] for offset, length in places)
+    def check(seed: int) -> bool:
+        rng = random.Random(seed)
+        ranges = [(rng.randrange(SIZE), rng.randrange(20_000)) for _ in range(40)]
+        return all(file.read_at(offset, length) == content[offset : offset + length] for offset, length in ranges)
 
     with client.open("/data") as file, ThreadPoolExecutor(8) as executor:
-        assert all(executor.map(look, range(16)))
+        assert all(executor.map(check, range(16)))
 
 
-def test_readinto_at_fills_the_callers_memory(client: DfsClient, content: bytes) -> None:
+def test_readinto_at_fills_the_buffer(client: DfsClient, content: bytes) -> None:
     buffer = bytearray(b"x" * 1000)
     with client.open("/data") as file:
         assert file.readinto_at(SIZE - 600, memoryview(buffer)) == 600
     assert buffer == content[-600:] + b"x" * 400
 
 
-def test_a_get_and_a_stream_use_open_files_too(client: DfsClient, content: bytes, tmp_path: Path) -> None:
+def test_get_and_read_use_the_same_transport(client: DfsClient, content: bytes, tmp_path: Path) -> None:
     client.get("/data", tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == content
-    kept = list(client.read("/data", offset=77))  # pieces belong to the caller: none may be used again
+    kept = list(client.read("/data", offset=77))  # the buffers belong to the caller and must not be reused
     assert b"".join(kept) == content[77:]
     assert b"".join(bytes(piece) for piece in client.read("/data")) == content
 
@@ -169,24 +169,24 @@ def test_an_open_file_costs_one_locate_and_each_small_read_one_round_trip(
 ) -> None:
     sent: list[str] = []
 
-    def noted(message: Message) -> bytes:
+    def recording(message: Message) -> bytes:
         if threading.current_thread() is threading.main_thread():
             sent.append(type(message).__name__)
         return encode(message)
 
-    with shared.client(reads=WAYS["network"], parallel=1) as client:
-        monkeypatch.setattr(blocking, "encode", noted)
+    with shared.client(reads=TRANSPORTS["network"], parallel=1) as client:
+        monkeypatch.setattr(blocking, "encode", recording)
         with client.open("/data") as file:
             for number in range(50):
                 assert file.read_at(number * 9973, 4096) == content[number * 9973 : number * 9973 + 4096]
             assert sent.count("Locate") == 1
-            assert 50 <= sent.count("ReadRanges") <= 51, "one for each read, one more for what crosses chunks"
+            assert 50 <= sent.count("ReadRanges") <= 51, "one per read, plus one for a read across chunks"
             sent.clear()
             file.read_ranges([(number * 5000, 100) for number in range(50)])
             assert sent == ["ReadRanges"], "many ranges of one chunk are one request"
 
 
-def test_an_open_file_keeps_to_its_version(shared: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_file_keeps_reading_its_version(shared: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     old = os.urandom(3 * CHUNK)
     with shared.client() as client:
         client.put(io.BytesIO(old), "/versions")
@@ -198,9 +198,7 @@ def test_an_open_file_keeps_to_its_version(shared: MemoryCluster, monkeypatch: p
             assert file.read() == b"new"
 
 
-def test_many_extents_are_located_in_pages_that_do_not_pile_up(
-    shared: MemoryCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cached_extent_pages_are_bounded(shared: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.net.messages.LOCATE_EXTENTS_MAX", 3)
     monkeypatch.setattr(open_file, "PAGES_MAX", 2)
     parts = [os.urandom(1000 + number) for number in range(20)]
@@ -217,7 +215,7 @@ def test_many_extents_are_located_in_pages_that_do_not_pile_up(
                 file.read_ranges([(offset, 1) for offset in range(0, len(whole), 1000)])
 
 
-def test_records_in_an_open_tail_are_read_as_of_the_opening(shared: MemoryCluster) -> None:
+def test_open_tail_is_read_as_of_open(shared: MemoryCluster) -> None:
     with shared.client() as client, client.appender("/tail") as appender:
         for number in range(10):
             appender.append(b"%03d" % number).result()
@@ -228,7 +226,7 @@ def test_records_in_an_open_tail_are_read_as_of_the_opening(shared: MemoryCluste
             assert file.read() == b"".join(b"%03d" % number for number in range(10))
 
 
-def test_misuse_is_told_in_words(shared: MemoryCluster, content: bytes) -> None:
+def test_misuse_gets_a_clear_error(shared: MemoryCluster, content: bytes) -> None:
     with shared.client() as client:
         client.make_directory("/folder", parents=True)
         with pytest.raises(IsADirectory):
@@ -246,7 +244,7 @@ def test_misuse_is_told_in_words(shared: MemoryCluster, content: bytes) -> None:
             file.read_at(0, 1)
 
 
-def test_a_replica_that_goes_is_located_again_once(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_replicas_are_located_again_once(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     data = os.urandom(CHUNK)
     with cluster.client() as client:
         client.put(io.BytesIO(data), "/moved")
@@ -261,7 +259,7 @@ def test_a_replica_that_goes_is_located_again_once(cluster: MemoryCluster, monke
         with client.open("/moved") as file:
             assert file.read_at(10, 10) == data[10:20]
             (located,) = file._table._pages[0]
-            located.replicas, located.first_until_s = (), 0.0  # all that this reader knew are gone
+            located.replicas, located.first_until_s = (), 0.0  # all cached replica locations are gone
             monkeypatch.setattr(client._masters, "call", counted)
             for _ in range(5):
                 assert file.read_at(20, 10) == data[20:30]
@@ -274,7 +272,7 @@ def test_a_replica_that_goes_is_located_again_once(cluster: MemoryCluster, monke
                 file.read_at(30, 10)
 
 
-def test_a_read_gives_all_that_is_asked_for(client: DfsClient, content: bytes) -> None:
+def test_read_returns_the_full_requested_size(client: DfsClient, content: bytes) -> None:
     with client.open("/data") as file:
         steps = [5, CHUNK, 3 * CHUNK + 1, 10, SIZE]
         got = [file.read(step) for step in steps]
@@ -283,23 +281,23 @@ def test_a_read_gives_all_that_is_asked_for(client: DfsClient, content: bytes) -
         assert file.read(1) == b""
 
 
-def read_on(client: DfsClient, path: str, step: int = 100_000) -> bytes:
+def read_sequentially(client: DfsClient, path: str, step: int = 100_000) -> bytes:
     with client.open(path) as file:
         return b"".join(iter(lambda: file.read(step), b""))
 
 
-def test_wrong_bytes_are_not_read_ahead_and_are_reported(cluster: MemoryCluster) -> None:
+def test_readahead_never_returns_corrupt_data(cluster: MemoryCluster) -> None:
     data = os.urandom(CHUNK)
-    with cluster.client(reads=WAYS["network"]) as client:
+    with cluster.client(reads=TRANSPORTS["network"]) as client:
         client.put(io.BytesIO(data), "/damaged")
         (handle,) = cluster.chunk_servers[0].store.handles()
         for server in cluster.chunk_servers[:2]:
             server.damage(handle, 5 * BLOCK_SIZE + 17)
-        assert all(read_on(client, "/damaged", step) == data for step in (BLOCK_SIZE, 100_000))
+        assert all(read_sequentially(client, "/damaged", step) == data for step in (BLOCK_SIZE, 100_000))
     assert cluster.chunk_servers[2].store.replica(handle) is not None
 
 
-def test_who_reads_on_gets_the_bytes_of_a_late_server_from_another_one(cluster: MemoryCluster) -> None:
+def test_sequential_read_hedges_a_slow_server(cluster: MemoryCluster) -> None:
     data, released, late = os.urandom(4 * CHUNK), threading.Event(), []
 
     def stall(channel: Channel) -> bool:
@@ -312,17 +310,17 @@ def test_who_reads_on_gets_the_bytes_of_a_late_server_from_another_one(cluster: 
     with cluster.client() as writer:
         writer.put(io.BytesIO(data), "/late")
     for server in cluster.chunk_servers:
-        server.intercept = stall  # connections that are made from here on
-    with cluster.client(reads=WAYS["hedged"]) as client:
-        assert read_on(client, "/late") == data
+        server.intercept = stall  # affects new connections only
+    with cluster.client(reads=TRANSPORTS["hedged"]) as client:
+        assert read_sequentially(client, "/late") == data
         assert len(late) == 1
         assert client.read_counts.hedges_won >= 1
         released.set()
 
 
-def test_a_reader_that_paused_goes_on_when_the_servers_have_closed_the_connection(cluster: MemoryCluster) -> None:
+def test_idle_reader_continues_after_the_server_closes_the_connection(cluster: MemoryCluster) -> None:
     data = os.urandom(3 * CHUNK)
-    with cluster.client(reads=WAYS["network"]) as client:
+    with cluster.client(reads=TRANSPORTS["network"]) as client:
         client.put(io.BytesIO(data), "/paused")
         with client.open("/paused") as file:
             found = file.read(1000) + file.read(1000)
@@ -330,11 +328,11 @@ def test_a_reader_that_paused_goes_on_when_the_servers_have_closed_the_connectio
             for answer in (file._ahead._answer, file._ahead._next):
                 assert answer is not None
                 assert answer.asked is not None
-                answer.asked.channel.interrupt(reads_only=True)  # as if the end of the stream had come
+                answer.asked.channel.interrupt(reads_only=True)  # simulates EOF
             assert found + file.read() == data
 
 
-def test_a_read_that_failed_can_be_repeated_and_gives_the_same_bytes(shared: MemoryCluster) -> None:
+def test_failed_read_can_be_repeated(shared: MemoryCluster) -> None:
     records = [b"%03d" % number for number in range(10)]
 
     def broken(start: int, _end: int) -> Iterator[memoryview]:
@@ -356,7 +354,7 @@ def test_a_read_that_failed_can_be_repeated_and_gives_the_same_bytes(shared: Mem
             assert file.read() == b"".join(records[2:])
 
 
-def test_an_answer_that_was_asked_for_is_taken_whole_though_its_first_blocks_come_into_memory(
+def test_requested_reply_is_consumed_even_if_its_first_blocks_become_cached(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data, asked = os.urandom(CHUNK), threading.Event()
@@ -365,30 +363,30 @@ def test_an_answer_that_was_asked_for_is_taken_whole_though_its_first_blocks_com
     def read_what_is_warm(replica: LocalReplica, offset: int, buffer: memoryview) -> bool:
         return asked.is_set() and offset < CHUNK // 2 and read(replica, offset, buffer)
 
-    def noted(reader: ReplicaReader, located: Located, start: int, length: int) -> Asked | None:
+    def recording(reader: ReplicaReader, located: Located, start: int, length: int) -> Asked | None:
         found = ask(reader, located, start, length)
         asked.set()
         return found
 
     monkeypatch.setattr(LocalReplica, "read", read_what_is_warm)
-    monkeypatch.setattr(ReplicaReader, "ask", noted)
+    monkeypatch.setattr(ReplicaReader, "ask", recording)
     monkeypatch.setattr(ReplicaReader, "patience_s", lambda _reader, _size: 0.0)
     with MemoryCluster(tmp_path, chunk_servers=1, chunk_size=CHUNK) as alone:
         (server,) = alone.chunk_servers
         server.open_door()
-        monkeypatch.setattr(  # each answer is late
+        monkeypatch.setattr(  # every reply appears late
             Channel, "wait_readable", lambda at, until: at.address != server.address and wait_readable(at, until)
         )
-        with alone.client(reads=WAYS["handed over"]) as client:
+        with alone.client(reads=TRANSPORTS["short circuit"]) as client:
             client.put(io.BytesIO(data), "/warming", replication=1)
-            assert read_on(client, "/warming", BLOCK_SIZE) == data
+            assert read_sequentially(client, "/warming", BLOCK_SIZE) == data
 
 
-def test_the_more_files_are_read_on_at_the_same_time_the_less_is_asked_for_ahead(
+def test_readahead_shrinks_with_more_concurrent_streams(
     shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(readahead, "ANSWERS_SIZE_MAX", 8 * BLOCK_SIZE)
-    with shared.client(reads=WAYS["network"]) as client, ExitStack() as stack:
+    with shared.client(reads=TRANSPORTS["network"]) as client, ExitStack() as stack:
         files = [stack.enter_context(client.open("/data")) for _ in range(4)]
         for size in (10, 10, 3 * CHUNK):
             assert [file.read(size) for file in files] == [content[file.tell() - size : file.tell()] for file in files]
@@ -400,7 +398,7 @@ def test_the_more_files_are_read_on_at_the_same_time_the_less_is_asked_for_ahead
     assert not client._reader.ahead
 
 
-def test_over_a_slow_network_less_is_asked_for_at_once(
+def test_readahead_shrinks_on_a_slow_network(
     shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     late, receive = [], readahead._Answer.receive
@@ -413,12 +411,12 @@ def test_over_a_slow_network_less_is_asked_for_at_once(
 
     monkeypatch.setattr(readahead, "ANSWER_SIZE_MIN", BLOCK_SIZE)
     monkeypatch.setattr(readahead._Answer, "receive", receive_slowly)
-    with shared.client(reads=WAYS["network"]) as client:
-        assert read_on(client, "/data", BLOCK_SIZE * 4) == content
-    assert 1 <= len(late) <= 2, "the answer that was too large, and the one that was asked for meanwhile"
+    with shared.client(reads=TRANSPORTS["network"]) as client:
+        assert read_sequentially(client, "/data", BLOCK_SIZE * 4) == content
+    assert 1 <= len(late) <= 2, "the oversized request, and the one already in flight"
 
 
-def test_who_reads_on_leaves_a_server_that_stops_in_the_midst_of_an_answer(
+def test_sequential_read_avoids_a_server_that_stalls_mid_reply(
     shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stopped, asked, receive, ask = [], [], readahead._Answer.receive, ReplicaReader.ask
@@ -429,7 +427,7 @@ def test_who_reads_on_leaves_a_server_that_stops_in_the_midst_of_an_answer(
             raise DeadlineExceeded("nothing more came")
         return receive(answer, source, size)
 
-    def noted(reader: ReplicaReader, located: Located, start: int, length: int) -> Asked | None:
+    def recording(reader: ReplicaReader, located: Located, start: int, length: int) -> Asked | None:
         found = ask(reader, located, start, length)
         if stopped and found is not None:
             asked.append(found.server.address)
@@ -437,8 +435,8 @@ def test_who_reads_on_leaves_a_server_that_stops_in_the_midst_of_an_answer(
 
     monkeypatch.setattr(plan, "SERVER_SLOW_S", 600.0)
     monkeypatch.setattr(readahead._Answer, "receive", receive_some)
-    monkeypatch.setattr(ReplicaReader, "ask", noted)
-    with shared.client(reads=WAYS["network"]) as client:
-        assert read_on(client, "/data", BLOCK_SIZE) == content
+    monkeypatch.setattr(ReplicaReader, "ask", recording)
+    with shared.client(reads=TRANSPORTS["network"]) as client:
+        assert read_sequentially(client, "/data", BLOCK_SIZE) == content
     assert asked
     assert stopped[0] not in asked

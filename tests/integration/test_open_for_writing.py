@@ -1,4 +1,4 @@
-"""Is a file that a program writes there when it is closed, and only then? A cluster in memory, on real sockets."""
+"""A file opened for writing appears when it is closed, and not before. Uses an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from dfs.master.upgrade import UpgradeCoordinator
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 
-CHUNK = MIB + 512 * 1024  # its last piece is half a one
+CHUNK = MIB + 512 * 1024  # one and a half 1 MiB buffers
 SIZES = [0, 1, writer.HEAD_SIZE, writer.HEAD_SIZE + 1, CHUNK, CHUNK + 1, 4 * CHUNK - 5]
 
 
@@ -63,7 +63,7 @@ def content(client: DfsClient, path: str) -> bytes:
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("step", [777_777, 64 * MIB], ids=["in steps", "at once"])
-def test_a_file_is_what_was_written_when_it_is_closed(client: DfsClient, size: int, step: int) -> None:
+def test_file_appears_on_close(client: DfsClient, size: int, step: int) -> None:
     data, path = os.urandom(size), f"/written-{size}-{step}"
     with client.open(path, "wb") as file:
         assert (file.name, file.mode, file.closed, file.writable(), file.readable()) == (path, "wb", False, True, False)
@@ -77,9 +77,9 @@ def test_a_file_is_what_was_written_when_it_is_closed(client: DfsClient, size: i
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_modes_do_what_they_do_with_local_files(client: DfsClient, tmp_path: Path, encoding: str) -> None:
-    def story(opened: Callable[..., io.IOBase], top: str) -> list[object]:
-        told: list[object] = []
+def test_open_modes_match_local_files(client: DfsClient, tmp_path: Path, encoding: str) -> None:
+    def exercise(opened: Callable[..., io.IOBase], top: str) -> list[object]:
+        results: list[object] = []
         for mode, text in [
             ("w", "äöü\n"),
             ("x", "new"),
@@ -91,14 +91,14 @@ def test_modes_do_what_they_do_with_local_files(client: DfsClient, tmp_path: Pat
         ]:
             try:
                 with opened(f"{top}/file", mode, encoding=encoding) as file:
-                    told.append(file.read() if mode == "r" else file.write(text))  # type: ignore[attr-defined]
+                    results.append(file.read() if mode == "r" else file.write(text))  # type: ignore[attr-defined]
             except OSError as error:
-                told.append(next(base for base in (FileExistsError, FileNotFoundError) if isinstance(error, base)))
-        return told
+                results.append(next(base for base in (FileExistsError, FileNotFoundError) if isinstance(error, base)))
+        return results
 
     top = f"/modes-{encoding}"
     client.make_directory(top)
-    assert story(client.open, top) == story(open, str(tmp_path))  # type: ignore[arg-type]
+    assert exercise(client.open, top) == exercise(open, str(tmp_path))  # type: ignore[arg-type]
     assert content(client, f"{top}/file") == (tmp_path / "file").read_bytes()
     with client.open(f"{top}/new", "ab") as file:
         assert file.write(b"made") == file.tell() == 4
@@ -108,7 +108,7 @@ def test_modes_do_what_they_do_with_local_files(client: DfsClient, tmp_path: Pat
 
 @pytest.mark.parametrize("size", [100, 3 * CHUNK], ids=["small", "sent meanwhile"])
 @pytest.mark.parametrize("mode", ["wb", "xb", "ab", "w", "x", "a"])
-def test_a_failed_block_stores_nothing(client: DfsClient, mode: str, size: int) -> None:
+def test_exception_in_with_block_stores_nothing(client: DfsClient, mode: str, size: int) -> None:
     path, old = f"/failed-{mode}-{size}", b"the old content"
     if not mode.startswith("x"):
         client.put(old, path)
@@ -119,7 +119,7 @@ def test_a_failed_block_stores_nothing(client: DfsClient, mode: str, size: int) 
 
 
 @pytest.mark.parametrize("size", [100, 3 * CHUNK], ids=["small", "sent meanwhile"])
-def test_what_is_never_closed_is_not_stored_and_that_is_said(client: DfsClient, size: int) -> None:
+def test_unclosed_file_warns_and_is_not_stored(client: DfsClient, size: int) -> None:
     with pytest.warns(RuntimeWarning, match="'/forgotten' was never closed"):
         client.open("/forgotten", "wb").write(bytes(size))
     with pytest.warns(RuntimeWarning, match="'/forgotten' was never closed"):
@@ -127,7 +127,7 @@ def test_what_is_never_closed_is_not_stored_and_that_is_said(client: DfsClient, 
     assert not client.exists("/forgotten")
 
 
-def test_a_compressed_file_is_whole_or_not_there(client: DfsClient) -> None:
+def test_compressed_file_is_stored_atomically(client: DfsClient) -> None:
     with client.open("/table.csv.gz", "wb") as file, gzip.open(file, "wt") as text:
         csv.writer(text).writerows([[1, "one"], [2, "two"]])
     with client.open("/table.csv.gz") as file, gzip.open(file, "rt") as text:
@@ -141,7 +141,7 @@ def test_a_compressed_file_is_whole_or_not_there(client: DfsClient) -> None:
     assert not client.exists("/failed.gz")
 
 
-def test_errors_come_when_the_file_is_opened(client: DfsClient) -> None:
+def test_errors_are_raised_at_open(client: DfsClient) -> None:
     client.put(b"", "/a-file", overwrite=True)
     client.make_directory("/a-directory", parents=True)
     for path, mode, error in [
@@ -169,7 +169,7 @@ def test_errors_come_when_the_file_is_opened(client: DfsClient) -> None:
     assert content(client, "/new/directories/file") + content(client, "/newer/directories/file") == b"12"
 
 
-def test_what_cannot_be_stored_is_told_early_and_never_becomes_a_file(client: DfsClient) -> None:
+def test_quota_error_is_raised_early_and_no_file_is_created(client: DfsClient) -> None:
     client.make_directory("/small")
     client.quotas.set("/small", stored_size=MIB // 2)
     file = client.open("/small/file", "wb")
@@ -182,7 +182,7 @@ def test_what_cannot_be_stored_is_told_early_and_never_becomes_a_file(client: Df
     assert not client.exists("/small/file")
 
 
-def test_a_failure_on_the_way_ends_the_program_that_writes(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upload_failure_is_raised_in_the_writer(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise ChainBroken("no server takes it")
 
@@ -193,8 +193,8 @@ def test_a_failure_on_the_way_ends_the_program_that_writes(client: DfsClient, mo
 
 
 @pytest.fixture
-def standing_still(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
-    """Let every second chunk wait for servers that stand still; tell when one does."""
+def stalled_upload(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Make the upload of a file's second chunk stall. Return an event that is set when it does."""
     is_waiting, store = threading.Event(), Upload.store_part
 
     def store_or_wait(
@@ -210,47 +210,49 @@ def standing_still(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     return is_waiting
 
 
-def test_a_file_that_is_discarded_while_it_is_closed_is_not_stored_without_a_part(
-    client: DfsClient, standing_still: threading.Event, monkeypatch: pytest.MonkeyPatch
+def test_discard_during_close_stores_no_partial_file(
+    client: DfsClient, stalled_upload: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Allocator, "end", lambda *_, **__: None)  # the masters hear too late that it was given up
+    monkeypatch.setattr(
+        Allocator, "end", lambda *_, **__: None
+    )  # the masters learn too late that the upload was abandoned
     file = client.open("/discarded", "wb")
     file.write(bytes(3 * CHUNK))
     with ThreadPoolExecutor(1) as executor:
         closing = executor.submit(file.close)
-        assert standing_still.wait(20)
+        assert stalled_upload.wait(20)
         file.discard()
         with pytest.raises(ValueError, match="closed"):
             closing.result(20)
     assert not client.exists("/discarded")
 
 
-def test_who_waits_to_write_is_let_go_when_the_file_is_discarded(
-    client: DfsClient, standing_still: threading.Event, monkeypatch: pytest.MonkeyPatch
+def test_discard_wakes_a_blocked_writer(
+    client: DfsClient, stalled_upload: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writer, "AHEAD_SIZE", 0)
     file = client.open("/let-go", "wb")
     with ThreadPoolExecutor(1) as executor:
         writing = executor.submit(file.write, bytes(8 * CHUNK))
-        assert standing_still.wait(20)
-        wait_until(lambda: file._sending is not None and not file._sending._left, 20, "a full memory")
+        assert stalled_upload.wait(20)
+        wait_until(lambda: file._sending is not None and not file._sending._left, 20, "the write buffers are full")
         file.discard()
         with pytest.raises(ValueError, match="closed"):
             writing.result(20)
 
 
-def test_a_program_that_pauses_keeps_no_server_waiting(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_writer_releases_its_chunk_servers(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "PAUSE_S", 0.01)
     paused, store = threading.Event(), writer._Sending._store_once
 
-    def noted(sending: writer._Sending, chunk: writer._GrowingChunk) -> object:
+    def recording(sending: writer._Sending, chunk: writer._GrowingChunk) -> object:
         try:
             return store(sending, chunk)
         except writer._Pause:
             paused.set()
             raise
 
-    monkeypatch.setattr(writer._Sending, "_store_once", noted)
+    monkeypatch.setattr(writer._Sending, "_store_once", recording)
     data = os.urandom(2 * CHUNK + 100)
     with client.open("/slow", "wb") as file:
         file.write(data[: MIB + 1])
@@ -259,7 +261,7 @@ def test_a_program_that_pauses_keeps_no_server_waiting(client: DfsClient, monkey
     assert content(client, "/slow") == data
 
 
-def test_memory_is_used_again_while_a_file_is_written(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_buffers_are_reused(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "AHEAD_SIZE", MIB)
     with client.open("/large", "wb") as file:
         for _ in range(20):
@@ -271,41 +273,41 @@ def test_memory_is_used_again_while_a_file_is_written(client: DfsClient, monkeyp
     assert client.stat("/large").size == 20 * MIB
 
 
-# --- several files at one instant ------------------------------------------------------------------------------------
+# --- transactions -------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def early(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DfsClient]:
+def unupgraded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DfsClient]:
     """A client of a cluster whose upgrade is not finished."""
 
     async def wait(*_: object) -> None:
-        """Nobody raises the level."""
+        """Leave the feature level unchanged."""
 
     monkeypatch.setattr(UpgradeCoordinator, "raise_level", wait)
     with MemoryCluster(tmp_path) as running, running.client() as found:
         yield found
 
 
-def test_files_of_a_transaction_appear_together_or_not_at_all(client: DfsClient) -> None:
+def test_transaction_is_atomic(client: DfsClient) -> None:
     contents = {f"/d/{size}": os.urandom(size) for size in [0, 1, 700_000, 800_000, 2 * CHUNK + 5]}
-    with client.transaction(parents=True) as together:
+    with client.transaction(parents=True) as transaction:
         for path, content in contents.items():
-            together.put(content, path)
-        with together.open("/d/text", "w") as file:
+            transaction.put(content, path)
+        with transaction.open("/d/text", "w") as file:
             file.write("äöü")
         assert not client.exists("/d")
     assert client.get_many([*contents, "/d/text"]) == contents | {"/d/text": "äöü".encode()}
     assert {status.version for status in client.list("/d")}.isdisjoint({0})
-    together = client.transaction()
+    transaction = client.transaction()
     for name in ("new", "newer"):
-        together.put(b"1", f"/d/{name}")
-    together.put(b"2", "/d/1", overwrite=True)
+        transaction.put(b"1", f"/d/{name}")
+    transaction.put(b"2", "/d/1", overwrite=True)
     client.put(b"3", "/d/newer")
     with pytest.raises(AlreadyExists, match="/d/newer"):
-        together.commit()
+        transaction.commit()
     assert not client.exists("/d/new")
     assert client.read_file("/d/1")[1] == contents["/d/1"]
-    with pytest.raises(ZeroDivisionError), client.transaction() as together, together.open("/d/new") as file:
+    with pytest.raises(ZeroDivisionError), client.transaction() as transaction, transaction.open("/d/new") as file:
         write_and_fail(file, b"1")
     assert not client.exists("/d/new")
     with pytest.raises(InvalidArgument, match="can only create"):
@@ -324,70 +326,68 @@ def test_a_source_that_changes_while_a_transaction_reads_it_is_not_stored(
         return write(self, data)
 
     monkeypatch.setattr(writer.DfsWriter, "write", change_then_write)
-    with pytest.raises(Conflict, match="changed while it was read"), client.transaction() as together:
-        together.put(source, "/torn")
+    with pytest.raises(Conflict, match="changed while it was read"), client.transaction() as transaction:
+        transaction.put(source, "/torn")
     assert not client.exists("/torn")
 
 
-def test_closed_files_of_a_transaction_take_hardly_any_memory(client: DfsClient) -> None:
+def test_closed_files_of_a_transaction_release_their_buffers(client: DfsClient) -> None:
     contents = {f"/held/{size}": os.urandom(size) for size in [100, writer.WAITING_SIZE, 100_000, MIB, MIB + 1]}
-    with client.transaction(parents=True) as together:
+    with client.transaction(parents=True) as transaction:
         for path, content in contents.items():
-            together.put(content, path)
-        held = [len(file.head) for file in together._files]
-        sendings = [file._sending for file in together._files if file._sending is not None]
+            transaction.put(content, path)
+        held = [len(file.head) for file in transaction._files]
+        sendings = [file._sending for file in transaction._files if file._sending is not None]
         assert held == [100, writer.WAITING_SIZE, 0, 0, 0]
         assert not any(sending._free or sending._room or sending._chunks[0].memory for sending in sendings)
         assert all(sending._allocator._is_kept for sending in sendings), (
-            "the masters wait, however long the block takes"
+            "the chunks stay reserved for as long as the transaction is open"
         )
     assert client.get_many(contents) == contents
 
 
-def test_a_file_that_failed_replaces_nothing_when_others_of_its_transaction_are_stored(client: DfsClient) -> None:
+def test_failed_file_replaces_nothing_when_its_transaction_commits(client: DfsClient) -> None:
     client.put(b"the only copy", "/kept", overwrite=True)
-    with client.transaction() as together:
-        with pytest.raises(ZeroDivisionError), together.open("/kept") as file:
+    with client.transaction() as transaction:
+        with pytest.raises(ZeroDivisionError), transaction.open("/kept") as file:
             write_and_fail(file, b"half")
-        together.put(b"1", "/beside")
+        transaction.put(b"1", "/beside")
     assert client.get_many(["/kept", "/beside"]) == {"/kept": b"the only copy", "/beside": b"1"}
 
 
-def test_texts_of_a_transaction_are_stored_though_nobody_holds_them_any_more(client: DfsClient) -> None:
+def test_unreferenced_text_files_of_a_transaction_are_stored(client: DfsClient) -> None:
     names = [f"/texts/{number}" for number in range(3)]
-    with client.transaction(parents=True) as together:
+    with client.transaction(parents=True) as transaction:
         for name in names:
-            with together.open(name, "w") as file:
+            with transaction.open(name, "w") as file:
                 file.write(name)
     assert client.get_many(names) == {name: name.encode() for name in names}
 
 
-def test_a_text_that_was_never_closed_keeps_the_others_of_its_transaction_away(client: DfsClient) -> None:
-    together = client.transaction()
-    together.put(b"1", "/beside-a-forgotten-one")
+def test_unclosed_text_file_aborts_its_transaction(client: DfsClient) -> None:
+    transaction = client.transaction()
+    transaction.put(b"1", "/beside-a-forgotten-one")
     with pytest.warns(RuntimeWarning, match="'/forgotten-text' was never closed"):
-        together.open("/forgotten-text", "w").write("half")
+        transaction.open("/forgotten-text", "w").write("half")
     with pytest.raises(InvalidArgument, match="'/forgotten-text' was never closed"):
-        together.commit()
+        transaction.commit()
     assert not client.exists("/beside-a-forgotten-one")
 
 
-def test_a_file_that_could_not_be_stored_keeps_the_others_of_its_transaction_away(
-    client: DfsClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_upload_aborts_its_transaction(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise ChainBroken("no server takes it")
 
-    together = client.transaction()
-    together.put(b"1", "/alone")
-    file = together.open("/unstored")
+    transaction = client.transaction()
+    transaction.put(b"1", "/alone")
+    file = transaction.open("/unstored")
     file.write(bytes(MIB + 1))
     with monkeypatch.context() as patch:
         patch.setattr(writer._Sending, "end", fail)
         with pytest.raises(ChainBroken):
             file.close()
     with pytest.raises(ChainBroken):
-        together.commit()
+        transaction.commit()
     assert not client.exists("/alone")
 
 
@@ -404,7 +404,7 @@ def test_a_file_is_committed_once_and_never_after_it_was_discarded(client: DfsCl
         assert content(client, "/once") == (b"old" if ends == "discard" else bytes(size))
 
 
-def test_a_version_is_a_condition_of_every_change(client: DfsClient) -> None:
+def test_mutations_accept_a_version_precondition(client: DfsClient) -> None:
     old = client.put(b"1", "/conditions/a", parents=True).version
     new = client.put(b"2", "/conditions/a", version=old).version
     client.put(b"3", "/conditions/b")
@@ -425,11 +425,11 @@ def test_a_version_is_a_condition_of_every_change(client: DfsClient) -> None:
     assert [path for path, _ in client.walk("/conditions")] == ["/conditions/empty", "/conditions/empty/file"]
 
 
-def test_a_cluster_whose_upgrade_is_not_finished_says_what_it_cannot_do(early: DfsClient) -> None:
-    version = early.put(b"1", "/early").version
+def test_unfinished_upgrade_reports_unsupported_operations(unupgraded: DfsClient) -> None:
+    version = unupgraded.put(b"1", "/early").version
     with pytest.raises(Unsupported, match="feature level is too low"):
-        early.delete("/early", version=version)
-    assert early.exists("/early")
-    with pytest.raises(Unsupported, match="finish the upgrade"), early.transaction() as together:
-        together.put(b"1", "/together")
-    assert not early.exists("/together")
+        unupgraded.delete("/early", version=version)
+    assert unupgraded.exists("/early")
+    with pytest.raises(Unsupported, match="finish the upgrade"), unupgraded.transaction() as transaction:
+        transaction.put(b"1", "/together")
+    assert not unupgraded.exists("/together")

@@ -1,4 +1,4 @@
-"""Does a read that failed say what it failed of?"""
+"""The error of a failed read names the real cause."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dfs.net.messages import Stat, StatReply
 from tests.support.in_process.cluster import MemoryCluster
 
 
-def test_a_read_whose_time_is_over_blames_no_master(tmp_path: Path) -> None:
+def test_chunk_server_timeout_does_not_blame_the_masters(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path) as cluster, cluster.client(timeout_s=1) as client:
         client.put(io.BytesIO(b"data"), "/file")
         for server in cluster.chunk_servers:
@@ -28,7 +28,7 @@ def test_a_read_whose_time_is_over_blames_no_master(tmp_path: Path) -> None:
         assert "the masters" not in str(caught.value)
 
 
-def test_a_call_without_time_does_not_say_that_masters_cannot_be_reached() -> None:
+def test_expired_deadline_is_not_reported_as_unreachable_masters() -> None:
     pool = ChannelPool(ClusterKey.from_secret(b"0" * 64, "test"))
     with pytest.raises(DeadlineExceeded, match="timed out before contacting"):
         Masters("test", ("127.0.0.1:1",), pool).call(Stat("/"), StatReply, Deadline(0.0))

@@ -1,6 +1,6 @@
-"""Is each acknowledged record in the file exactly once, in order and whole, for every reader, whatever else happens?
+"""Under faults, every reader sees each acknowledged record exactly once, in order and intact.
 
-Longer runs by hand: tests.support.chaos.appenders. Rare interleavings: tests/sim/test_tail_seeds.py.
+For longer runs, see tests.support.chaos.appenders. For rare interleavings, see tests/sim/test_tail_seeds.py.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def client(cluster: MemoryCluster) -> Iterator[DfsClient]:
 
 
 @pytest.mark.parametrize("what", ["renamed", "deleted"])
-def test_closing_an_appender_does_not_bring_its_file_back(client: DfsClient, what: str) -> None:
+def test_closing_an_appender_does_not_recreate_its_file(client: DfsClient, what: str) -> None:
     with client.appender("/log") as appender:
         appender.append(b"record").result(30)
         if what == "renamed":
@@ -88,12 +88,12 @@ def content(client: DfsClient, path: str = "/log") -> bytes:
     return b"".join(client.read(path))
 
 
-def append_all(client: DfsClient, number: int, told: list[Acknowledged]) -> None:
+def append_all(client: DfsClient, number: int, acknowledged: list[Acknowledged]) -> None:
     with client.appender("/log") as appender:
         outcomes = [
             appender.append(make_record(number, sequence, 40 + sequence % 700)) for sequence in range(1, RECORDS + 1)
         ]
-        told += [Acknowledged(number, index, outcome.result(60)) for index, outcome in enumerate(outcomes, 1)]
+        acknowledged += [Acknowledged(number, index, outcome.result(60)) for index, outcome in enumerate(outcomes, 1)]
 
 
 def in_threads(*targets: tuple[DfsClient, int, list[Acknowledged]]) -> list[threading.Thread]:
@@ -104,17 +104,17 @@ def in_threads(*targets: tuple[DfsClient, int, list[Acknowledged]]) -> list[thre
 
 
 def test_records_of_concurrent_appenders_roll_over_without_padding(cluster: MemoryCluster, client: DfsClient) -> None:
-    told: list[Acknowledged] = []
-    for thread in in_threads(*((client, number, told) for number in range(1, APPENDERS + 1))):
+    acknowledged: list[Acknowledged] = []
+    for thread in in_threads(*((client, number, acknowledged) for number in range(1, APPENDERS + 1))):
         thread.join()
-    assert len(check_exactly_once(content(client), told)) == len(told) == APPENDERS * RECORDS
+    assert len(check_exactly_once(content(client), acknowledged)) == len(acknowledged) == APPENDERS * RECORDS
     assert client.stat("/log").extent_count >= 2, "tails were sealed and followed by others"
     cluster.masters[0].state.check_invariants()
 
 
 def test_acknowledged_records_survive_servers_that_stop_and_restart(cluster: MemoryCluster, client: DfsClient) -> None:
-    told: list[Acknowledged] = []
-    threads = in_threads(*((client, number, told) for number in range(1, APPENDERS + 1)))
+    acknowledged: list[Acknowledged] = []
+    threads = in_threads(*((client, number, acknowledged) for number in range(1, APPENDERS + 1)))
     wait_until(lambda: cluster.masters[0].state.tails.at("/log") is not None, 30, "a tail is open")
     for position in (0, 1, 2, 0):
         tail = cluster.masters[0].state.tails.at("/log")
@@ -125,10 +125,10 @@ def test_acknowledged_records_survive_servers_that_stop_and_restart(cluster: Mem
         with cluster.client() as other:
             seen = content(other)
             assert client.stat("/log").size >= len(seen)
-            assert content(other)[: len(seen)] == seen, "what a reader saw once stays as it was"
+            assert content(other)[: len(seen)] == seen, "data that was read never changes"
     for thread in threads:
         thread.join()
-    assert len(check_exactly_once(content(client), told)) == len(told) == APPENDERS * RECORDS
+    assert len(check_exactly_once(content(client), acknowledged)) == len(acknowledged) == APPENDERS * RECORDS
 
 
 def test_a_restarted_server_refuses_its_old_tails(cluster: MemoryCluster, client: DfsClient) -> None:
@@ -142,21 +142,23 @@ def test_a_restarted_server_refuses_its_old_tails(cluster: MemoryCluster, client
     assert content(client) == b"onetwo"
 
 
-def test_readers_see_what_was_acknowledged_when_the_head_is_gone(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_acknowledged_records_are_readable_after_the_head_server_stops(
+    cluster: MemoryCluster, client: DfsClient
+) -> None:
     client.append_record("/log", b"acknowledged")
     head = server_of(cluster, 0)
-    with client.appender("/log") as appender:  # a reader that located before the head went away
+    with client.appender("/log") as appender:  # keeps the tail open while the head server stops
         appender.append(b"!").result(30)
         head.stop()
         try:
             assert client.stat("/log").size == 13
             assert content(client) == b"acknowledged!"
-            assert cluster.masters[0].state.tails.at("/log") is None, "the reader had it sealed"
+            assert cluster.masters[0].state.tails.at("/log") is None, "the read triggered a seal"
         finally:
             head.start()
 
 
-def test_whoever_still_reaches_a_head_cut_off_from_the_masters_makes_no_second_history(
+def test_head_server_partitioned_from_the_masters_is_fenced(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.append_record("/log", b"before ")
@@ -175,11 +177,11 @@ def test_whoever_still_reaches_a_head_cut_off_from_the_masters_makes_no_second_h
         opened = other._ask(message, OpenTailReply)
         assert opened.tail.handle != first.handle
         assert other.append_record("/log", b"after ") == 11
-        assert appender.append(b"late ").result(30) == 17, "the old head, still reached, could acknowledge nothing"
+        assert appender.append(b"late ").result(30) == 17, "the old head is reachable but cannot acknowledge"
         assert content(other) == content(client) == b"before cut after late "
 
 
-def test_every_change_of_a_growing_file_has_what_was_acknowledged(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_mutations_of_a_growing_file_include_acknowledged_records(cluster: MemoryCluster, client: DfsClient) -> None:
     client.make_directory("/d")
     with client.appender("/d/log") as first:
         first.append(b"1").result(30)
@@ -203,16 +205,16 @@ def test_every_change_of_a_growing_file_has_what_was_acknowledged(cluster: Memor
     cluster.masters[0].state.check_invariants()
 
 
-def test_a_growing_file_keeps_the_time_that_it_was_given(client: DfsClient) -> None:
+def test_growing_file_keeps_an_explicit_mtime(client: DfsClient) -> None:
     client.symlink("/log", "/link")
     with client.appender("/log") as appender:
         appender.append(b"1").result(30)
         assert client.touch("/link", mtime_ms=77_000).mtime_ms == 77_000
-    client.copy("/log", "/copy")  # which needs its tail sealed
+    client.copy("/log", "/copy")  # forces a seal
     assert (content(client), client.stat("/log").mtime_ms) == (b"1", 77_000)
 
 
-def test_attributes_of_a_growing_file_change_while_its_servers_are_away(
+def test_attributes_of_a_growing_file_change_while_its_servers_are_down(
     cluster: MemoryCluster, client: DfsClient
 ) -> None:
     with client.appender("/log") as appender:
@@ -230,7 +232,7 @@ def test_attributes_of_a_growing_file_change_while_its_servers_are_away(
     assert client.lstat("/log").mode & 0o777 == 0o600
 
 
-def test_a_listing_counts_what_the_head_of_a_tail_has_reported(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_listing_includes_the_size_reported_by_the_head_server(cluster: MemoryCluster, client: DfsClient) -> None:
     client.make_directory("/d/e", parents=True)
     client.put(io.BytesIO(b"begun "), "/d/e/log")
     with client.appender("/d/e/log") as appender:
@@ -247,9 +249,7 @@ def test_a_listing_counts_what_the_head_of_a_tail_has_reported(cluster: MemoryCl
     assert [status.size for status in client.list("/d/e")] == [15]
 
 
-def test_a_change_through_a_link_that_turns_meanwhile_seals_what_it_names_then(
-    cluster: MemoryCluster, client: DfsClient
-) -> None:
+def test_mutation_through_a_retargeted_symlink_seals_the_new_target(cluster: MemoryCluster, client: DfsClient) -> None:
     coordinator = cluster.masters[0].service.tails
     seal = coordinator.seal
 
@@ -271,7 +271,9 @@ def test_a_change_through_a_link_that_turns_meanwhile_seals_what_it_names_then(
         assert (content(client, "/first"), content(client, "/second")) == (b"one", b"t")
 
 
-def test_a_growing_file_reads_the_same_in_every_way(cluster: MemoryCluster, client: DfsClient, tmp_path: Path) -> None:
+def test_growing_file_reads_the_same_with_every_method(
+    cluster: MemoryCluster, client: DfsClient, tmp_path: Path
+) -> None:
     written, position = b"", 0
     with client.appender("/log") as appender:
         for size in (1, 1000, CHUNK_SIZE // 4, 70_000, 5, CHUNK_SIZE // 4, CHUNK_SIZE // 4, 3):
@@ -291,7 +293,7 @@ def test_a_growing_file_reads_the_same_in_every_way(cluster: MemoryCluster, clie
             position = client.stat("/log").size
 
 
-def test_a_reader_that_began_before_a_roll_over_ends_with_what_it_began(client: DfsClient) -> None:
+def test_read_across_a_rollover_ends_at_its_initial_size(client: DfsClient) -> None:
     with client.appender("/log") as appender:
         first = os.urandom(CHUNK_SIZE // 4)
         for _ in range(3):
@@ -331,14 +333,14 @@ def test_follow_delivers_each_record_across_roll_overs_and_seals(cluster: Memory
     assert client.stat("/log").extent_count > 3
 
 
-def test_an_appender_goes_on_under_its_identity(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_appender_resumes_under_its_identity(cluster: MemoryCluster, client: DfsClient) -> None:
     first = client.appender("/log")
     for number in range(1, 6):
         first.append(b"%d" % number).result(30)
     tail = tail_of(cluster)
     with cluster.client(timeout_s=30) as other, other.appender("/log", identity=first.identity) as second:
         assert second.last_sequence == 5
-        assert tail_of(cluster).handle != tail.handle, "what the first one has on its way is refused"
+        assert tail_of(cluster).handle != tail.handle, "in-flight records of the first appender are fenced"
         assert second.append(b"6").result(30) == 5
         assert second.last_sequence == 6
     first.abandon()
@@ -347,10 +349,10 @@ def test_an_appender_goes_on_under_its_identity(cluster: MemoryCluster, client: 
     assert content(client) == b"123456"
 
 
-def test_a_closed_or_unknown_identity_begins_at_nothing(client: DfsClient) -> None:
+def test_closed_or_unknown_identity_starts_at_sequence_zero(client: DfsClient) -> None:
     with client.appender("/log") as first:
         first.append(b"one").result(30)
-    client.rename("/log", "/sealed")  # the tail's own memory is gone now
+    client.rename("/log", "/sealed")  # seals the tail, which discards its appender table
     client.rename("/sealed", "/log")
     with client.appender("/log", identity=first.identity) as second:
         assert second.last_sequence == 0
@@ -358,16 +360,16 @@ def test_a_closed_or_unknown_identity_begins_at_nothing(client: DfsClient) -> No
         client.appender("/log", identity=b"short")
 
 
-def test_a_forgotten_appender_is_told_so_and_nothing_is_appended(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_expired_appender_gets_an_error_and_appends_nothing(cluster: MemoryCluster, client: DfsClient) -> None:
     appender = client.appender("/log")
     appender.append(b"one").result(30)
-    appender._acknowledged = 7  # as after a day of silence
+    appender._acknowledged = 7  # as if the appender had expired after a day of inactivity
     outcome = appender.append(b"eight")
     with pytest.raises(Conflict, match="its last one was 1"):
         outcome.result(30)
     assert content(client) == b"one"
     client.rename("/log", "/moved")
-    unknown = client.appender("/log")  # another file, which knows nobody
+    unknown = client.appender("/log")  # a new file without any known appenders
     unknown._acknowledged = 7
     with pytest.raises(AppenderUnknown):
         unknown.append(b"eight").result(30)
@@ -375,7 +377,7 @@ def test_a_forgotten_appender_is_told_so_and_nothing_is_appended(cluster: Memory
 
 
 @pytest.mark.parametrize("gone", ["masters", "chunk servers"])
-def test_a_record_that_was_never_sent_is_not_in_doubt(cluster: MemoryCluster, gone: str) -> None:
+def test_unsent_record_is_not_reported_as_indeterminate(cluster: MemoryCluster, gone: str) -> None:
     if gone == "masters":
         cluster.stop_master("m1")
     else:
@@ -388,10 +390,10 @@ def test_a_record_that_was_never_sent_is_not_in_doubt(cluster: MemoryCluster, go
         server.start()
 
 
-def test_a_record_in_doubt_never_reaches_another_file(
+def test_indeterminate_record_is_never_resent_to_another_file(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its answer was lost, and the file was renamed away: sent again by path it would stand in two files."""
+    """The reply is lost and the file is renamed. Resending by path would put the record in two files."""
     attempt = Appender._attempt
 
     def losing(appender: Appender, *args: Any) -> Any:
@@ -408,8 +410,8 @@ def test_a_record_in_doubt_never_reaches_another_file(
     assert (content(client, "/log.1"), content(client)) == (b"once", b"of the new file")
 
 
-def test_open_tails_never_pass_a_quota_and_take_all_of_it(cluster: MemoryCluster, client: DfsClient) -> None:
-    """16 files grow in a directory with room for 40 records in all: exactly those get in, at once or one by one."""
+def test_open_tails_use_a_quota_fully_and_never_exceed_it(cluster: MemoryCluster, client: DfsClient) -> None:
+    """16 files grow under a quota with room for 40 records in total, and exactly 40 are accepted."""
     size, room = 1000, 40 * 1000
     client.make_directory("/q")
     client.quotas.set("/q", stored_size=3 * room + 2)
@@ -433,7 +435,7 @@ def test_open_tails_never_pass_a_quota_and_take_all_of_it(cluster: MemoryCluster
     client.append_record("/elsewhere", b"???")
 
 
-def test_impossible_records_are_refused_before_they_are_sent(client: DfsClient) -> None:
+def test_invalid_records_are_refused_before_they_are_sent(client: DfsClient) -> None:
     with client.appender("/log") as appender:
         with pytest.raises(InvalidArgument):
             appender.append(b"")
@@ -443,7 +445,7 @@ def test_impossible_records_are_refused_before_they_are_sent(client: DfsClient) 
     assert client.stat("/log").size == CHUNK_SIZE // 4
 
 
-def test_tails_are_dropped_once_their_chunk_is_known_and_not_before(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_tail_is_dropped_only_after_its_chunk_is_committed(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
     tail, head = tail_of(cluster), server_of(cluster, 0)
     reports = TailReports(head.service.tails, head.store.server_id, [cluster.config.masters[0].address], cluster.key)
@@ -457,9 +459,7 @@ def test_tails_are_dropped_once_their_chunk_is_known_and_not_before(cluster: Mem
     assert content(client, "/sealed") == b"one"
 
 
-def test_a_tail_that_no_server_has_is_given_up_at_an_administrators_word_only(
-    cluster: MemoryCluster, client: DfsClient
-) -> None:
+def test_lost_tail_is_discarded_only_on_request(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
     assert client.servers.end_tail("/log").outcome == "sealed"
     assert client.servers.end_tail("/log").outcome == "none"
@@ -476,7 +476,7 @@ def test_a_tail_that_no_server_has_is_given_up_at_an_administrators_word_only(
     assert content(client) == b"onetwo"
 
 
-def test_a_tail_that_a_silent_server_may_have_is_given_up_by_force_only(
+def test_discarding_a_tail_with_an_unresponsive_server_requires_force(
     cluster: MemoryCluster, client: DfsClient
 ) -> None:
     client.append_record("/log", b"one")
@@ -488,7 +488,9 @@ def test_a_tail_that_a_silent_server_may_have_is_given_up_by_force_only(
         client.servers.end_tail("/log", gives_up=True)
     assert cluster.masters[0].state.tails.at("/log") == tail
     silent.start()
-    assert client.servers.end_tail("/log", gives_up=True).outcome == "sealed", "nothing is given up that is there"
+    assert client.servers.end_tail("/log", gives_up=True).outcome == "sealed", (
+        "a recoverable tail is sealed, not discarded"
+    )
     assert content(client) == b"one"
     client.append_record("/log", b"lost")
     holder, tail = silent, tail_of(cluster)  # the holder has the only replica of the first record
@@ -500,29 +502,27 @@ def test_a_tail_that_a_silent_server_may_have_is_given_up_by_force_only(
     assert content(client) == b"one"
 
 
-def test_a_tail_on_a_disk_that_its_server_lost_from_view_is_not_given_up(
-    cluster: MemoryCluster, client: DfsClient
-) -> None:
+def test_tail_on_an_unavailable_disk_is_not_discarded(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
     tail, blind = tail_of(cluster), server_of(cluster, 1)
     for position in (0, 2):
         server_of(cluster, position).service.tails.drop(tail.handle)
-    folder = blind.tail_disks[0].path / TAIL_FOLDER
-    kept = folder.rename(folder.with_name("unmounted"))
-    folder.touch()  # whatever is there now is no folder of tails
+    directory = blind.tail_disks[0].path / TAIL_FOLDER
+    kept = directory.rename(directory.with_name("unmounted"))
+    directory.touch()  # a regular file, so the tail directory cannot be read
     blind.stop()
     blind.start()
     with pytest.raises(Conflict, match=rf"may still.*{blind.name} \({blind.address}\).*disks"):
         client.servers.end_tail("/log", gives_up=True)
-    folder.unlink()
-    kept.rename(folder)
+    directory.unlink()
+    kept.rename(directory)
     blind.stop()
     blind.start()
     assert client.servers.end_tail("/log", gives_up=True).outcome == "sealed"
     assert content(client) == b"one"
 
 
-def test_another_server_at_the_address_does_not_speak_for_one_that_may_have_a_tail(
+def test_different_server_at_the_same_address_cannot_vouch_for_a_tail(
     cluster: MemoryCluster, client: DfsClient
 ) -> None:
     client.append_record("/log", b"one")
@@ -539,7 +539,7 @@ def test_another_server_at_the_address_does_not_speak_for_one_that_may_have_a_ta
     assert content(client) == b"one"
 
 
-def test_a_replica_is_sealed_only_on_the_server_that_said_it_has_it(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_seal_records_only_the_server_that_has_the_replica(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
     tail, state, service = tail_of(cluster), cluster.masters[0].state, cluster.masters[0].service
     for position in range(3):
@@ -549,7 +549,7 @@ def test_a_replica_is_sealed_only_on_the_server_that_said_it_has_it(cluster: Mem
     put(has_it.store, b"one", tail.handle)
     gone.stop()
     cluster.run(service.leadership.propose_or_raise(PutServer(gone.store.server_id, gone.name, has_it.address, "")))
-    cluster.run(_born_now(cluster))
+    cluster.run(_simulate_import(cluster))
     assert client.servers.end_tail("/log").outcome == "sealed"
     chunk = state.chunk(tail.handle)
     assert chunk is not None
@@ -567,8 +567,8 @@ def test_an_imported_tail_is_sealed_where_its_replica_was_moved_after_the_export
     elsewhere = next(server for server in cluster.chunk_servers if server.store.server_id not in tail.servers)
     put(elsewhere.store, b"one", tail.handle)
     with pytest.raises(Conflict, match="cannot seal the records"):
-        client.servers.end_tail("/log")  # it cannot be that tail's: no export was imported
-    cluster.run(_born_now(cluster))
+        client.servers.end_tail("/log")  # without an import, that replica cannot belong to this tail
+    cluster.run(_simulate_import(cluster))
     cluster.run(TailTask(service.tails, state, service.leadership).run_once())
     assert state.tails.at("/log") is None
     chunk = state.chunk(tail.handle)
@@ -577,7 +577,7 @@ def test_an_imported_tail_is_sealed_where_its_replica_was_moved_after_the_export
     assert content(client) == b"one"
 
 
-def test_an_imported_tail_that_a_silent_server_outside_of_its_chain_may_have_is_not_given_up(
+def test_imported_tail_is_not_discarded_while_any_server_is_unresponsive(
     cluster: MemoryCluster, client: DfsClient
 ) -> None:
     client.append_record("/log", b"one")
@@ -586,7 +586,7 @@ def test_an_imported_tail_that_a_silent_server_outside_of_its_chain_may_have_is_
         server_of(cluster, position).service.tails.drop(tail.handle)
     elsewhere = next(server for server in cluster.chunk_servers if server.store.server_id not in tail.servers)
     put(elsewhere.store, b"one", tail.handle)
-    cluster.run(_born_now(cluster))
+    cluster.run(_simulate_import(cluster))
     elsewhere.stop()
     with pytest.raises(Conflict, match=rf"may still.*{elsewhere.name} \({elsewhere.address}\).*--force"):
         client.servers.end_tail("/log", gives_up=True)
@@ -595,13 +595,13 @@ def test_an_imported_tail_that_a_silent_server_outside_of_its_chain_may_have_is_
     assert content(client) == b"one"
 
 
-async def _born_now(cluster: MemoryCluster) -> None:
-    """Let the state be that of an import, as far as chunks are concerned: all of them are from before."""
+async def _simulate_import(cluster: MemoryCluster) -> None:
+    """Make all existing chunks appear to predate an import."""
     state = cluster.masters[0].state
     state._parts.born_ms = state.clock_ms + 1
 
 
-def test_a_tail_leaves_a_server_that_is_being_drained(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_tail_moves_off_a_draining_server(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
     before, service, state = tail_of(cluster), cluster.masters[0].service, cluster.masters[0].state
     assert service.tails.due() == []
@@ -614,7 +614,7 @@ def test_a_tail_leaves_a_server_that_is_being_drained(cluster: MemoryCluster, cl
     assert content(client) == b"onetwo"
 
 
-def test_a_replica_made_of_a_tail_is_no_orphan_before_its_commit(cluster: MemoryCluster, client: DfsClient) -> None:
+def test_sealed_tail_replica_is_not_an_orphan_before_its_commit(cluster: MemoryCluster, client: DfsClient) -> None:
     client.append_record("/log", b"one")
     state, reports = cluster.masters[0].state, cluster.masters[0].service.reports
     tail = tail_of(cluster)
@@ -630,25 +630,25 @@ async def _applied(cluster: MemoryCluster, now_ms: int) -> None:
     cluster.masters[0].state.apply(now_ms, PutServer(server.server_id, server.name, server.address, server.rack))
 
 
-def test_everything_is_killed_again_and_again_and_each_record_is_there_once(tmp_path: Path) -> None:
+def test_records_appear_exactly_once_under_repeated_kills(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, chunk_servers=5, chunk_size=1 << 20) as cluster:
         plan = ChaosPlan(appenders=4, records=2500, seed=5, kill_every_s=0.5, size_max=20_000)
         chaos = AppendChaos(cluster, plan, tmp_path)
         assert chaos.run(150) == []
         assert chaos.judge() == plan.appenders * plan.records
-        assert chaos.kills, "something was killed meanwhile"
+        assert chaos.kills, "at least one process was killed"
         check_everything_killed_at_once(cluster)
 
 
 def check_everything_killed_at_once(cluster: ClusterUnderTest) -> None:
-    """With an open tail, all nodes die in the same moment: what was acknowledged is there, and appending goes on."""
+    """Kill all nodes while a tail is open. Acknowledged records must survive and appends must continue."""
     records = [make_record(1, number, 3000) for number in range(1, 21)]
     with cluster.client() as client, client.appender("/all") as appender:
         outcomes = [appender.append(record) for record in records]
-        told = [Acknowledged(1, number, outcome.result(60)) for number, outcome in enumerate(outcomes, 1)]
+        acknowledged = [Acknowledged(1, number, outcome.result(60)) for number, outcome in enumerate(outcomes, 1)]
         for name in cluster.names():
             cluster.kill(name)
         cluster.up()
-        check_exactly_once(b"".join(client.read("/all")), told)
+        check_exactly_once(b"".join(client.read("/all")), acknowledged)
         last = appender.append(make_record(1, 21, 3000)).result(60)
-        check_exactly_once(b"".join(client.read("/all")), [*told, Acknowledged(1, 21, last)])
+        check_exactly_once(b"".join(client.read("/all")), [*acknowledged, Acknowledged(1, 21, last)])

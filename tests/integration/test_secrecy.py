@@ -1,6 +1,6 @@
-"""Does the secret stay in its file, and what a cluster stores with its user, whatever the umask?
+"""The secret never leaks from its file, and stored data is private to the cluster's user under any umask.
 
-One real cluster, started with no umask at all; it is used, attacked, and looked through.
+The tests share a real cluster that is started with umask 0 and then used, also by peers with a wrong secret.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from dfs.net.blocking import Channel
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(240)
-PRIVATE = 0o077  # nobody else reads, writes or enters
+PRIVATE = 0o077  # group and other permission bits
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     before = os.umask(0)
     try:
-        folder = tmp_path_factory.mktemp("open")
-        with ClusterUnderTest(folder, chunk_servers=3, settings={"garbage_grace": "1 s"}) as made:
+        directory = tmp_path_factory.mktemp("open")
+        with ClusterUnderTest(directory, chunk_servers=3, settings={"garbage_grace": "1 s"}) as made:
             use(made)
             yield made
     finally:
@@ -37,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
 
 
 def use(cluster: ClusterUnderTest) -> None:
-    """Leave a trace of every kind: small and large chunks, tails, checkpoints, settings, refused peers."""
+    """Produce every kind of file: small and large chunks, tails, checkpoints, settings and logs of refused peers."""
     with cluster.client() as client:
         client.put(io.BytesIO(b"large" * 100_000), "/large")
         client.put(io.BytesIO(b"small"), "/small")
@@ -54,7 +54,7 @@ def use(cluster: ClusterUnderTest) -> None:
 
 
 def secrets_of(cluster: ClusterUnderTest) -> dict[str, bytes]:
-    """Return the secret and all that is derived of it for good, as bytes and in hex."""
+    """Return the secret and the long-lived keys derived from it, as bytes and in hex."""
     text = cluster.config.secret_file.read_bytes().strip()
     key = ClusterKey.load(cluster.config.secret_file, cluster.config.name)
     known = {"the secret": bytes.fromhex(text.decode())}
@@ -68,7 +68,7 @@ def found_in(content: bytes, secrets: dict[str, bytes]) -> list[str]:
 
 
 def below(cluster: ClusterUnderTest) -> Iterator[tuple[Path, os.stat_result]]:
-    """Yield all that lies in the cluster's folder; its daemons go on working, so what is gone by then is left out."""
+    """Yield every path under the cluster's directory, skipping those that the daemons delete concurrently."""
     for path in cluster.folder.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
             yield path, path.lstat()
@@ -81,11 +81,11 @@ def content_of(path: Path) -> bytes:
         return b""
 
 
-def test_no_file_but_its_own_holds_the_secret(cluster: ClusterUnderTest) -> None:
+def test_secret_appears_only_in_its_own_file(cluster: ClusterUnderTest) -> None:
     secrets = secrets_of(cluster)
-    assert found_in(b"x" + secrets["its text"].upper() + b"y", secrets), "it would be found"
+    assert found_in(b"x" + secrets["its text"].upper() + b"y", secrets), "control: the search finds a planted secret"
     contents = {str(path): content_of(path) for path, status in below(cluster) if stat.S_ISREG(status.st_mode)}
-    assert found_in(contents.pop(str(cluster.config.secret_file)), secrets), "it is found where it is"
+    assert found_in(contents.pop(str(cluster.config.secret_file)), secrets), "control: the search finds the secret file"
     assert sum(map(bool, contents.values())) > 20
     leaks = {path: names for path, content in contents.items() if (names := found_in(content, secrets))}
     assert leaks == {}
@@ -98,7 +98,7 @@ def test_neither_command_line_nor_environment_of_a_daemon_holds_the_secret(clust
     for pid in pids.values():
         for name in ("cmdline", "environ"):
             content = Path(f"/proc/{pid}/{name}").read_bytes()
-            assert content, "it can be read"
+            assert content, "control: the file is readable"
             assert found_in(content, secrets) == []
 
 
@@ -110,8 +110,8 @@ def test_commands_do_not_print_the_secret(cluster: ClusterUnderTest) -> None:
         assert found_in(done.stdout + done.stderr, secrets) == [], words
 
 
-def test_all_that_is_stored_is_its_users_alone_whatever_the_umask(cluster: ClusterUnderTest) -> None:
-    given = {cluster.config_path}  # by the test
+def test_stored_files_are_private_under_any_umask(cluster: ClusterUnderTest) -> None:
+    given = {cluster.config_path}  # created by the test
     wide = {
         str(path.relative_to(cluster.folder)): oct(stat.S_IMODE(status.st_mode))
         for path, status in below(cluster)

@@ -1,7 +1,7 @@
-"""Does a cluster of real processes heal itself after kills, wipes and additions, without losing a byte on the way?
+"""A cluster of real processes heals after kills, wipes and new servers without losing data.
 
-One cluster lives through all of it; every test finds c1 to c4 healthy and leaves them so, for workers may share the
-tests out in any way. A fifth server may be left running: who wants it enlists it, who does not sends it away.
+The tests share one cluster and may run in any order, so each leaves c1 to c4 healthy. c5 may be left running: a test
+calls `ensure_running` if it needs that server, or `ensure_removed` if it must be absent.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ KIB = 1024
 WAIT_S = 60.0
 QUICK = {
     "heartbeat_interval": "200 ms",
-    "dead_after": "3 s",  # a busy machine is no dead one
+    "dead_after": "3 s",  # long enough for a busy machine
     "repair_after": "4500 ms",
     "garbage_grace": "1 s",
 }
 
 
-class Patient:
-    """The cluster, its one client, and what it holds."""
+class Harness:
+    """The cluster, a client and the expected files."""
 
     def __init__(self, cluster: ClusterUnderTest, client: DfsClient) -> None:
         self.cluster, self.client = cluster, client
@@ -58,8 +58,8 @@ class Patient:
     def ids(self, name: str) -> set[str]:
         return {server.info.server_id.hex() for server in self.status().servers if server.info.name == name}
 
-    def is_whole(self) -> bool:
-        """Whether every chunk has its goal of live replicas, and no more."""
+    def is_replicated(self) -> bool:
+        """Whether every chunk has exactly its target number of live replicas."""
         status = self.status()
         space, healing = status.space, status.healing
         goal = 3 * sum(map(len, self.files.values()))
@@ -70,63 +70,65 @@ class Patient:
         )
 
     def is_trimmed(self) -> bool:
-        """Whether it is whole, and no server holds a replica too many."""
+        """Whether replication is complete and the chunk map lists no excess replicas."""
         stored = sum(server.stored_size for server in self.status().servers)
-        return self.is_whole() and stored == 3 * sum(map(len, self.files.values()))
+        return self.is_replicated() and stored == 3 * sum(map(len, self.files.values()))
 
-    def is_rid_of_surplus(self) -> bool:
-        """Whether it is trimmed, and the servers have deleted what was: until then it may be used again."""
+    def is_surplus_deleted(self) -> bool:
+        """Whether excess replicas are also deleted from the disks. Until then, repair could reuse them."""
         listed = {server.info.name: server.stored_size for server in self.status().servers}
         held = {name: sum(replica.length for replica in self.cluster.replicas(name)) for name in listed}
         return self.is_trimmed() and held == listed
 
-    def copies(self) -> int:
-        """How many replicas were copied so far, whoever has led meanwhile."""
+    def copy_count(self) -> int:
+        """Return the number of replicas copied so far, under any leader."""
         names = [server.name for server in self.cluster.config.chunk_servers]
         return sum(self.cluster.log_of(name).count(" chunk_copied ") for name in names)
 
-    def wait_whole(self) -> None:
-        wait_until(self.is_whole, WAIT_S, "every chunk has its goal of live replicas")
+    def wait_replicated(self) -> None:
+        wait_until(self.is_replicated, WAIT_S, "every chunk is fully replicated")
 
     def wait_settled(self) -> None:
-        """Wait until no death can be made good with copies that were about to go."""
-        wait_until(self.is_rid_of_surplus, WAIT_S, "no server holds more than it is asked to")
+        """Wait until no excess replicas remain that could replace lost ones without a copy."""
+        wait_until(self.is_surplus_deleted, WAIT_S, "no server holds excess replicas")
 
     def wait_state(self, name: str, *states: str) -> None:
-        def is_so() -> bool:
+        def has_state() -> bool:
             return any(server.info.name == name and server.state in states for server in self.status().servers)
 
-        wait_until(is_so, WAIT_S, f"{name} is {' or '.join(states)}")
+        wait_until(has_state, WAIT_S, f"{name} is {' or '.join(states)}")
 
     def wait_alive(self, *names: str) -> None:
         for name in names:
             self.wait_state(name, "alive", "slow")
 
-    def enlist(self, name: str) -> None:
-        """Let a server run, whether or not an earlier test left it running."""
+    def ensure_running(self, name: str) -> None:
+        """Start a server unless an earlier test left it running."""
         if name not in self.names():
             self.cluster.start(name)
         self.wait_alive(name)
-        wait_until(lambda: all(server.free for server in self.status().servers), WAIT_S, f"{name} has told of its disk")
+        wait_until(
+            lambda: all(server.free for server in self.status().servers), WAIT_S, f"{name} has reported its disk"
+        )
 
-    def forget(self, name: str) -> None:
-        """Stop a server and remove it, with all that it holds."""
+    def remove(self, name: str) -> None:
+        """Stop a server, remove it from the cluster and wipe its disks."""
         self.cluster.stop(name)
         self.wait_state(name, "dead")
         done = self.cluster.run_cli("admin", "remove", name)
         assert done.returncode == 0, done.stderr
         self.wipe(name)
 
-    def send_away(self, name: str) -> None:
-        """Let a server be unknown and empty, whether or not an earlier test left it running or its disk full."""
+    def ensure_removed(self, name: str) -> None:
+        """Make sure that a server is unregistered and empty, whatever earlier tests did."""
         if name in self.names():
-            self.forget(name)
-            self.wait_whole()
+            self.remove(name)
+            self.wait_replicated()
         self.wipe(name)
 
     def wipe(self, name: str) -> None:
-        for folder in self.cluster.config.chunk_server(name).data_dirs:
-            shutil.rmtree(folder, ignore_errors=not folder.exists())
+        for directory in self.cluster.config.chunk_server(name).data_dirs:
+            shutil.rmtree(directory, ignore_errors=not directory.exists())
 
     def cli_json(self, *arguments: str) -> Any:
         done = self.cluster.run_cli(*arguments, "--json")
@@ -135,190 +137,192 @@ class Patient:
 
 
 @pytest.fixture(scope="module")
-def patient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Patient]:
-    folder = tmp_path_factory.mktemp("healing")
+def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Harness]:
+    directory = tmp_path_factory.mktemp("healing")
     with (
-        ClusterUnderTest(folder, chunk_servers=5, chunk_size=256 * KIB, settings=QUICK) as cluster,
+        ClusterUnderTest(directory, chunk_servers=5, chunk_size=256 * KIB, settings=QUICK) as cluster,
         cluster.client(timeout_s=30) as client,
     ):
-        patient = Patient(cluster, client)
-        patient.forget("c5")
-        patient.store()
-        yield patient
+        harness = Harness(cluster, client)
+        harness.remove("c5")
+        harness.store()
+        yield harness
 
 
-def test_a_killed_server_is_replaced_by_copies_and_its_return_is_trimmed(patient: Patient) -> None:
-    patient.wait_whole()
-    before = patient.copies()
-    patient.cluster.kill("c1")
-    patient.wait_state("c1", "dead")
-    patient.wait_whole()
-    assert patient.copies() > before
-    patient.check_bytes()
-    patient.cluster.start("c1")
-    patient.wait_alive("c1")
-    wait_until(patient.is_trimmed, WAIT_S, "what c1 brought back is trimmed")
-    patient.check_bytes()
+def test_dead_server_is_re_replicated_and_its_return_is_trimmed(harness: Harness) -> None:
+    harness.wait_replicated()
+    before = harness.copy_count()
+    harness.cluster.kill("c1")
+    harness.wait_state("c1", "dead")
+    harness.wait_replicated()
+    assert harness.copy_count() > before
+    harness.check_bytes()
+    harness.cluster.start("c1")
+    harness.wait_alive("c1")
+    wait_until(harness.is_trimmed, WAIT_S, "the excess replicas are removed")
+    harness.check_bytes()
 
 
-def test_a_second_death_during_the_repair_loses_no_byte(patient: Patient) -> None:
-    patient.enlist("c5")
-    patient.wait_settled()
-    before = patient.copies()
-    patient.cluster.kill("c1")
+def test_a_second_death_during_the_repair_loses_no_byte(harness: Harness) -> None:
+    harness.ensure_running("c5")
+    harness.wait_settled()
+    before = harness.copy_count()
+    harness.cluster.kill("c1")
 
     def is_repairing() -> bool:
-        healing = patient.status().healing
+        healing = harness.status().healing
         return healing.deferred_count + sum(healing.waiting) + healing.copying_count > 0
 
-    wait_until(is_repairing, WAIT_S, "the first death leaves chunks short")
-    patient.cluster.kill("c2")
-    patient.check_bytes()
-    patient.wait_state("c2", "dead")
-    patient.wait_whole()
-    patient.check_bytes()
-    assert patient.copies() > before
-    patient.cluster.start("c1")
-    patient.cluster.start("c2")
-    patient.wait_alive("c1", "c2")
-    patient.forget("c5")
-    patient.wait_whole()
+    wait_until(is_repairing, WAIT_S, "the first failure leaves chunks under-replicated")
+    harness.cluster.kill("c2")
+    harness.check_bytes()
+    harness.wait_state("c2", "dead")
+    harness.wait_replicated()
+    harness.check_bytes()
+    assert harness.copy_count() > before
+    harness.cluster.start("c1")
+    harness.cluster.start("c2")
+    harness.wait_alive("c1", "c2")
+    harness.remove("c5")
+    harness.wait_replicated()
 
 
-def test_a_wiped_server_returns_empty_under_its_old_name_and_is_filled(patient: Patient) -> None:
-    patient.send_away("c5")
-    patient.send_away("c4")  # else the others may have it all again before the wiped one is back
-    patient.wait_settled()
-    before = patient.ids("c3")
-    patient.cluster.kill("c3")
-    patient.wipe("c3")
-    patient.cluster.start("c3")
-    wait_until(lambda: not before & patient.ids("c3"), WAIT_S, "the old identity is forgotten, the new one is there")
-    patient.wait_alive("c3")
-    patient.wait_whole()
-    assert len(patient.cluster.replicas("c3")) > 0
-    patient.check_bytes()
-    patient.enlist("c4")
+def test_a_wiped_server_returns_empty_under_its_old_name_and_is_filled(harness: Harness) -> None:
+    harness.ensure_removed("c5")
+    harness.ensure_removed("c4")  # otherwise repair might finish before the wiped server returns
+    harness.wait_settled()
+    before = harness.ids("c3")
+    harness.cluster.kill("c3")
+    harness.wipe("c3")
+    harness.cluster.start("c3")
+    wait_until(lambda: not before & harness.ids("c3"), WAIT_S, "the new server ID has replaced the old one")
+    harness.wait_alive("c3")
+    harness.wait_replicated()
+    assert len(harness.cluster.replicas("c3")) > 0
+    harness.check_bytes()
+    harness.ensure_running("c4")
 
 
-def test_a_copied_data_directory_is_refused_with_the_reason(patient: Patient) -> None:
-    patient.send_away("c5")
-    (original,) = patient.cluster.config.chunk_server("c2").data_dirs
-    (copied,) = patient.cluster.config.chunk_server("c5").data_dirs
+def test_a_copied_data_directory_is_refused_with_the_reason(harness: Harness) -> None:
+    harness.ensure_removed("c5")
+    (original,) = harness.cluster.config.chunk_server("c2").data_dirs
+    (copied,) = harness.cluster.config.chunk_server("c5").data_dirs
     copy_living(original, copied)
-    (copied / "moved-here").touch()  # whoever copied it takes the original for gone
-    patient.cluster.start("c5")
-    wait_until(lambda: "registration_refused" in patient.cluster.log_of("c5"), WAIT_S, "the twin is refused")
-    assert "a data directory was copied" in patient.cluster.log_of("c5")
-    assert patient.names() == ["c1", "c2", "c3", "c4"]
-    patient.cluster.stop("c5")
-    patient.wipe("c5")
-    patient.check_bytes()
+    (copied / "moved-here").touch()  # the operator wrongly declares that the original is gone
+    harness.cluster.start("c5")
+    wait_until(lambda: "registration_refused" in harness.cluster.log_of("c5"), WAIT_S, "the copy is refused")
+    assert "a data directory was copied" in harness.cluster.log_of("c5")
+    assert harness.names() == ["c1", "c2", "c3", "c4"]
+    harness.cluster.stop("c5")
+    harness.wipe("c5")
+    harness.check_bytes()
 
 
-def test_a_new_server_is_balanced_until_fills_are_even(patient: Patient) -> None:
-    patient.send_away("c5")
-    patient.wait_whole()
-    patient.enlist("c5")
-    servers = patient.status().servers
+def test_new_server_is_balanced_until_usage_is_even(harness: Harness) -> None:
+    harness.ensure_removed("c5")
+    harness.wait_replicated()
+    harness.ensure_running("c5")
+    servers = harness.status().servers
     room = min(server.free for server in servers)
-    threshold = 100 * 1024 * KIB / room  # in percent: a MiB of the common disk
-    plan = patient.cli_json("admin", "balance", "--plan", "--threshold", f"{threshold:.9f}")
+    threshold = 100 * 1024 * KIB / room  # 1 MiB as a percentage of the shared disk
+    plan = harness.cli_json("admin", "balance", "--plan", "--threshold", f"{threshold:.9f}")
     assert "c5" in {move["target"] for move in plan["moves"]}
-    patient.cli_json("admin", "balance", "--threshold", f"{threshold:.9f}")
+    harness.cli_json("admin", "balance", "--threshold", f"{threshold:.9f}")
 
     def spread() -> int:
-        stored = [server.stored_size for server in patient.status().servers]
+        stored = [server.stored_size for server in harness.status().servers]
         return max(stored) - min(stored)
 
-    wait_until(lambda: spread() <= 2 * 1024 * KIB and patient.is_trimmed(), WAIT_S, "five servers hold about as much")
-    assert len(patient.cluster.replicas("c5")) > 0
-    patient.check_bytes()
+    wait_until(
+        lambda: spread() <= 2 * 1024 * KIB and harness.is_trimmed(), WAIT_S, "the five servers store similar amounts"
+    )
+    assert len(harness.cluster.replicas("c5")) > 0
+    harness.check_bytes()
 
 
-def test_moves_of_balance_never_come_faster_than_balance_rate(tmp_path: Path) -> None:
-    """Ratios only: what arrived is compared with what the rate allows for the time that really passed."""
+def test_balancing_never_exceeds_balance_rate(tmp_path: Path) -> None:
+    """Compares the bytes moved with what the rate allows for the elapsed time, so a slow machine cannot fail it."""
     rate, chunk = 512 * KIB, 64 * KIB
-    settings = {**QUICK, "repair_after": "1 h", "balance_rate": f"{rate} B/s"}  # no copy but those of balance
+    settings = {**QUICK, "repair_after": "1 h", "balance_rate": f"{rate} B/s"}  # only the balancer copies
     with (
         ClusterUnderTest(tmp_path, masters=1, chunk_servers=4, chunk_size=chunk, settings=settings) as cluster,
         cluster.client(timeout_s=30) as client,
     ):
-        patient = Patient(cluster, client)
-        patient.forget("c4")
-        patient.files = {f"/f{number}": random.Random(number).randbytes(chunk) for number in range(60)}
-        patient.store()
-        patient.wait_whole()
+        harness = Harness(cluster, client)
+        harness.remove("c4")
+        harness.files = {f"/f{number}": random.Random(number).randbytes(chunk) for number in range(60)}
+        harness.store()
+        harness.wait_replicated()
         cluster.start("c4")
-        patient.wait_alive("c4")
-        wait_until(lambda: all(server.free for server in patient.status().servers), WAIT_S, "c4 has told of its disk")
-        room = min(server.free for server in patient.status().servers)
+        harness.wait_alive("c4")
+        wait_until(lambda: all(server.free for server in harness.status().servers), WAIT_S, "c4 has reported its disk")
+        room = min(server.free for server in harness.status().servers)
         began_s = time.monotonic()
-        patient.cli_json("admin", "balance", "--threshold", f"{100 * 2 * chunk / room:.9f}")
+        harness.cli_json("admin", "balance", "--threshold", f"{100 * 2 * chunk / room:.9f}")
         samples: list[tuple[float, int]] = []
 
         def is_even() -> bool:
-            servers = patient.status().servers
+            servers = harness.status().servers
             stored = {server.info.name: server.stored_size for server in servers}
             samples.append((time.monotonic() - began_s, stored["c4"]))
-            return max(stored.values()) - min(stored.values()) <= 0.1 * max(stored.values()) and patient.is_trimmed()
+            return max(stored.values()) - min(stored.values()) <= 0.1 * max(stored.values()) and harness.is_trimmed()
 
-        wait_until(is_even, WAIT_S, "the fills are within 10 % of each other")
+        wait_until(is_even, WAIT_S, "usage differs by at most 10%")
         assert samples[-1][1] >= 40 * chunk
-        spared = 4 * chunk  # what the bucket had saved, and a debt
+        burst = 4 * chunk  # the token bucket's burst and overdraft
         for passed_s, arrived in samples:
-            assert arrived <= rate * passed_s + spared
-        patient.check_bytes()
+            assert arrived <= rate * passed_s + burst
+        harness.check_bytes()
 
 
-def test_a_drained_server_is_safe_to_power_off(patient: Patient) -> None:
-    patient.enlist("c5")
-    refused = patient.cluster.run_cli("admin", "remove", "c5")
+def test_a_drained_server_is_safe_to_power_off(harness: Harness) -> None:
+    harness.ensure_running("c5")
+    refused = harness.cluster.run_cli("admin", "remove", "c5")
     assert refused.returncode == 1
     assert b"drain it (dfs admin decommission c5)" in refused.stderr
-    done = patient.cluster.run_cli("admin", "decommission", "c5", "--wait")
+    done = harness.cluster.run_cli("admin", "decommission", "c5", "--wait")
     assert b"safe to power off" in done.stdout, done.stderr
-    shown = patient.cluster.run_cli("status")
+    shown = harness.cluster.run_cli("status")
     assert b"safe to power off" in shown.stdout
-    patient.cluster.kill("c5")
-    patient.wait_state("c5", "dead")
-    patient.check_bytes()
-    removed = patient.cluster.run_cli("admin", "remove", "c5")
+    harness.cluster.kill("c5")
+    harness.wait_state("c5", "dead")
+    harness.check_bytes()
+    removed = harness.cluster.run_cli("admin", "remove", "c5")
     assert removed.returncode == 0, removed.stderr
-    assert patient.names() == ["c1", "c2", "c3", "c4"]
-    wait_until(patient.is_trimmed, WAIT_S, "nothing is missing")
-    too_few = patient.cluster.run_cli("setrep", "4", "/large0")
+    assert harness.names() == ["c1", "c2", "c3", "c4"]
+    wait_until(harness.is_trimmed, WAIT_S, "nothing is missing")
+    too_few = harness.cluster.run_cli("setrep", "4", "/large0")
     assert too_few.returncode == 0, too_few.stderr
-    refusal = patient.cluster.run_cli("admin", "decommission", "c4")
+    refusal = harness.cluster.run_cli("admin", "decommission", "c4")
     assert refusal.returncode == 1
     assert b"chunks need 4 replicas, but only 3 of the other servers" in refusal.stderr
-    again = patient.cluster.run_cli("setrep", "3", "/large0")
+    again = harness.cluster.run_cli("setrep", "3", "/large0")
     assert again.returncode == 0, again.stderr
 
 
-def test_maintenance_keeps_a_restart_from_moving_anything(patient: Patient) -> None:
-    patient.wait_settled()
-    copied = patient.copies()
-    assert patient.cluster.run_cli("admin", "maintenance", "on", "c4", "--for", "10m").returncode == 0
-    patient.cluster.kill("c4")
-    patient.wait_state("c4", "dead")
-    wait_until(lambda: patient.status().healing.deferred_count > 0, WAIT_S, "its chunks wait")
-    age_s = patient.cluster.config.repair_after_s + 1
+def test_restart_in_maintenance_mode_copies_nothing(harness: Harness) -> None:
+    harness.wait_settled()
+    copied = harness.copy_count()
+    assert harness.cluster.run_cli("admin", "maintenance", "on", "c4", "--for", "10m").returncode == 0
+    harness.cluster.kill("c4")
+    harness.wait_state("c4", "dead")
+    wait_until(lambda: harness.status().healing.deferred_count > 0, WAIT_S, "repair is deferred")
+    age_s = harness.cluster.config.repair_after_s + 1
     wait_until(
-        lambda: any(s.info.name == "c4" and s.heartbeat_age_s > age_s for s in patient.status().servers),
+        lambda: any(s.info.name == "c4" and s.heartbeat_age_s > age_s for s in harness.status().servers),
         WAIT_S,
         "repair would have begun",
     )
-    assert (patient.copies(), sum(patient.status().healing.waiting)) == (copied, 0)
-    patient.cluster.start("c4")
-    patient.wait_alive("c4")
-    assert patient.cluster.run_cli("admin", "maintenance", "off", "c4").returncode == 0
-    patient.check_bytes()
+    assert (harness.copy_count(), sum(harness.status().healing.waiting)) == (copied, 0)
+    harness.cluster.start("c4")
+    harness.wait_alive("c4")
+    assert harness.cluster.run_cli("admin", "maintenance", "off", "c4").returncode == 0
+    harness.check_bytes()
 
 
-def test_status_tells_the_numbers_of_healing_as_json(patient: Patient) -> None:
-    patient.wait_whole()
-    healing = patient.cli_json("status")["healing"]
+def test_status_json_reports_healing_counters(harness: Harness) -> None:
+    harness.wait_replicated()
+    healing = harness.cli_json("status")["healing"]
     assert healing["waiting"] == {"none": 0, "one": 0, "more": 0}
     assert healing["is_surveyed"] is True
     assert healing["balance"]["state"] in ("off", "even", "running")

@@ -1,7 +1,6 @@
-"""Does the short way of a small call give the same answers and the same errors as the long one?
+"""The fast path of a small call gives the same results and errors as the slow path.
 
-The short way needs a connection that is open already. So each case is done twice: by a client that has none, and by one
-that has.
+The fast path requires an open connection, so each case runs twice: with and without one.
 """
 
 from __future__ import annotations
@@ -48,17 +47,17 @@ from dfs.net.parts import LocatedExtent
 from dfs.testing.replicas import flip, path_of, put
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, loopback_servers, soon, token
 
-Answer = Callable[[Channel, Received], None]  # says something, or closes the connection
+Answer = Callable[[Channel, Received], None]  # sends a reply or closes the connection
 PONG = m.Pong("m", "master", "1")
 
 
-def said(reply: m.Message | DfsError) -> Answer:
+def reply_with(reply: m.Message | DfsError) -> Answer:
     message = m.ErrorReply.of(reply) if isinstance(reply, DfsError) else reply
     return lambda channel, received: channel.send(message, soon(), request_id=received.request_id)
 
 
 def framed(change: Callable[[bytes], bytes] = bytes, *, number: int = 0, payload: bytes = b"") -> Answer:
-    """Say "done" in a frame that is not as it should be."""
+    """Return an answer that sends `Done` in a malformed frame."""
 
     def answer(channel: Channel, received: Received) -> None:
         request_id, header = received.request_id + number, m.encode(m.Done())
@@ -68,8 +67,8 @@ def framed(change: Callable[[bytes], bytes] = bytes, *, number: int = 0, payload
     return answer
 
 
-def flipped(frame: bytes, place: int) -> bytes:
-    return frame[:place] + bytes([frame[place] ^ 1]) + frame[place + 1 :]
+def flipped(frame: bytes, offset: int) -> bytes:
+    return frame[:offset] + bytes([frame[offset] ^ 1]) + frame[offset + 1 :]
 
 
 def in_pieces(channel: Channel, received: Received) -> None:
@@ -84,19 +83,19 @@ def cut_off(channel: Channel, received: Received) -> None:
     channel.close()
 
 
-def hung_up(channel: Channel, _: Received) -> None:
+def disconnect(channel: Channel, _: Received) -> None:
     channel.close()
 
 
 def silence(channel: Channel, _: Received) -> None:
-    channel.wait_readable(soon(60))  # until the client has given up
+    channel.wait_readable(soon(60))  # until the client disconnects
 
 
 class Scripted:
-    """A port that gives one answer after the other, and then always the last one; pings are answered."""
+    """A fake master that sends the given answers in order and repeats the last one. It always answers pings."""
 
     def __init__(self, *answers: Answer) -> None:
-        self.heard: list[m.Message] = []
+        self.requests: list[m.Message] = []
         self._answers = list(answers)
         listener = Listener.bind("127.0.0.1:0")
         self.address = listener.address
@@ -109,9 +108,9 @@ class Scripted:
         while not channel.is_broken:
             received = channel.receive(soon(60))
             if isinstance(received.message, m.Ping):
-                said(PONG)(channel, received)
+                reply_with(PONG)(channel, received)
                 continue
-            self.heard.append(received.message)
+            self.requests.append(received.message)
             (self._answers.pop(0) if len(self._answers) > 1 else self._answers[0])(channel, received)
 
     def close(self) -> None:
@@ -119,23 +118,23 @@ class Scripted:
         self._thread.join()
 
 
-DONE = said(m.Done())
+DONE = reply_with(m.Done())
 MASTERS: dict[str, tuple[Answer, ...]] = {
     "the answer": (DONE,),
     "an answer in pieces": (in_pieces,),
-    "a final error": (said(AlreadyExists("/x")),),
-    "busy": (said(Overloaded("later")), DONE),
-    "no servers": (said(NotEnoughServers("no server")), DONE),
-    "an election": (said(NotLeader("not me")), said(OutcomeUnknown("?")), DONE),
-    "a lost answer": (hung_up, DONE),
-    "a lost answer, and then a refusal": (hung_up, said(AlreadyExists("/x"))),
+    "a final error": (reply_with(AlreadyExists("/x")),),
+    "busy": (reply_with(Overloaded("later")), DONE),
+    "no servers": (reply_with(NotEnoughServers("no server")), DONE),
+    "an election": (reply_with(NotLeader("not me")), reply_with(OutcomeUnknown("?")), DONE),
+    "a lost answer": (disconnect, DONE),
+    "a lost answer, and then a refusal": (disconnect, reply_with(AlreadyExists("/x"))),
     "a torn answer": (
         lambda channel, received: (framed(lambda frame: frame[:20])(channel, received), channel.close()),
         DONE,
     ),  # type: ignore[dict-item]
     "a wrong prefix": (framed(lambda frame: flipped(frame, 9)), DONE),
     "a wrong header": (framed(lambda frame: flipped(frame, 36)), DONE),
-    "another message": (said(PONG),),
+    "another message": (reply_with(PONG),),
     "the answer to another call": (framed(number=1), DONE),
     "an answer with a payload": (framed(payload=b"x"), DONE),
     "silence": (silence, DONE),
@@ -144,34 +143,34 @@ MASTERS: dict[str, tuple[Answer, ...]] = {
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a caller hears, what of it the master heard, and whether all of that was one and the same change."""
+    """The caller's result, the number of requests that the master received, and the number of distinct call IDs."""
 
-    told: str
-    heard: int
+    results: str
+    requests: int
     calls: int
 
 
-def changed(answers: tuple[Answer, ...], *, is_short: bool) -> Outcome:
+def run_mutation(answers: tuple[Answer, ...], *, is_fast: bool) -> Outcome:
     with closing(Scripted(*answers)) as master, closing(ChannelPool(KEY)) as pool:
         masters = Masters("test", (master.address,), pool, attempt_timeout_s=0.4 if silence in answers else 60.0)
-        if is_short:
+        if is_fast:
             masters.call(m.Ping(), m.Pong, soon())
         try:
-            told = repr(Calls(masters).call(lambda call: m.MakeDirectory(call, "/x"), m.Done, soon(60)))
+            results = repr(Calls(masters).call(lambda call: m.MakeDirectory(call, "/x"), m.Done, soon(60)))
         except DfsError as error:
-            told = f"{type(error).__name__} {error.message.replace(master.address, 'the master')}"
-        return Outcome(told, len(master.heard), len({message.call for message in master.heard}))  # type: ignore[attr-defined]
+            results = f"{type(error).__name__} {error.message.replace(master.address, 'the master')}"
+        return Outcome(results, len(master.requests), len({message.call for message in master.requests}))  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("name", MASTERS)
-def test_a_change_ends_alike_on_both_ways(name: str) -> None:
-    outcome = changed(MASTERS[name], is_short=True)
-    assert outcome == changed(MASTERS[name], is_short=False)
-    assert outcome.calls == 1, "whatever is sent again is the same call"
+def test_mutation_has_the_same_outcome_on_both_paths(name: str) -> None:
+    outcome = run_mutation(MASTERS[name], is_fast=True)
+    assert outcome == run_mutation(MASTERS[name], is_fast=False)
+    assert outcome.calls == 1, "every resend uses the same call ID"
 
 
-def test_a_call_goes_the_short_way_when_a_connection_is_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else the test above compares the long way with itself."""
+def test_call_takes_the_fast_path_on_an_open_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Guards against the test above comparing the slow path with itself."""
     with closing(Scripted(DONE)) as master, closing(ChannelPool(KEY)) as pool:
         masters = Masters("test", (master.address,), pool)
         masters.call(m.Ping(), m.Pong, soon())
@@ -185,7 +184,7 @@ SIZE, OFFSET, LENGTH = 300_000, 70_000, 5_000
 
 
 def altered(change: Callable[[m.ReadRangesReply, bytes], tuple[m.ReadRangesReply, bytes]]) -> Answer:
-    """Answer a read with something else than what was stored."""
+    """Return an answer to a read that is modified by `change`."""
 
     def answer(channel: Channel, received: Received) -> None:
         request = received.message
@@ -215,12 +214,12 @@ READS: dict[str, Answer | None] = {
     "too few bytes": altered(lambda reply, data: (reply, data[1:])),
     "a stale replica": altered(lambda reply, data: (replace(reply, chunk_crc=1), data)),
     "a shorter replica": altered(lambda reply, data: (replace(reply, chunk_length=SIZE - 1), data)),
-    "no such chunk": said(ChunkNotFound("it was moved away")),
-    "an old token": said(TokenExpired("old")),
-    "busy": said(Overloaded("later")),
-    "another message": said(PONG),
+    "no such chunk": reply_with(ChunkNotFound("it was moved away")),
+    "an old token": reply_with(TokenExpired("old")),
+    "busy": reply_with(Overloaded("later")),
+    "another message": reply_with(PONG),
     "a torn answer": torn,
-    "a closed connection": hung_up,
+    "a closed connection": disconnect,
     "silence": silence,
 }
 
@@ -231,9 +230,9 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[LoopbackC
         yield running
 
 
-def read_with(servers: list[LoopbackChunkServer], answer: Answer | None, *, is_short: bool) -> list[str]:
-    """Return what servers were asked, and what the client thinks of them, in a read whose first answer is this."""
-    told: list[str] = []
+def read_with(servers: list[LoopbackChunkServer], answer: Answer | None, *, is_fast: bool) -> list[str]:
+    """Inject `answer` as a read's first reply. Return the requests sent and the client's view of the servers."""
+    results: list[str] = []
     answers = [answer]
     handle = new_chunk_handle()
     for server in servers:
@@ -244,27 +243,27 @@ def read_with(servers: list[LoopbackChunkServer], answer: Answer | None, *, is_s
         extent = LocatedExtent(handle, 0, SIZE, SIZE, crc32c(DATA), token(handle, Rights.READ), (0, 1))
         located = Located(0, 0, extent, tuple(map(info, servers)))
 
-        def read(offset: int, *, is_short: bool) -> bytes:
+        def read(offset: int, *, is_fast: bool) -> bytes:
             view = memoryview(bytearray(LENGTH))
-            if is_short:
+            if is_fast:
                 reader.read_range(located, offset, view, relocate=never, path="/f")
             else:
                 reading = RangeReading(located.plan(offset, LENGTH), Cancellation(), (Slice(offset, view),))
                 reader.read(reading, relocate=never, path="/f")
             return bytes(view)
 
-        assert read(0, is_short=False) == DATA[:LENGTH]  # a connection is open from here on
+        assert read(0, is_fast=False) == DATA[:LENGTH]  # opens a connection
         for server in servers:
-            patch.setattr(server.service, "_answer", noted(server, told, answers))
-        assert read(OFFSET, is_short=is_short) == DATA[OFFSET : OFFSET + LENGTH]
+            patch.setattr(server.service, "_answer", recording(server, results, answers))
+        assert read(OFFSET, is_fast=is_fast) == DATA[OFFSET : OFFSET + LENGTH]
         bad = health.bad(time.monotonic())
-        told += [f"{server.path.name} is bad" for server in servers if server.store.server_id in bad]
-        told.append(repr(reader.counts))
-    return told
+        results += [f"{server.path.name} is bad" for server in servers if server.store.server_id in bad]
+        results.append(repr(reader.counts))
+    return results
 
 
-def test_damage_is_noticed_when_the_server_reads_the_range_alone(servers: list[LoopbackChunkServer]) -> None:
-    """It remembers the checksums of what stands before and behind, from when the bytes were right."""
+def test_corruption_is_detected_with_cached_edge_checksums(servers: list[LoopbackChunkServer]) -> None:
+    """The server caches the checksums of the data around the range from before the corruption."""
     handle = new_chunk_handle()
     for server in servers:
         put(server.store, DATA, handle)
@@ -282,49 +281,49 @@ def test_damage_is_noticed_when_the_server_reads_the_range_alone(servers: list[L
     assert [server.store.replica(handle) is None for server in servers] == [True, False], "the damaged one was reported"
 
 
-def noted(server: LoopbackChunkServer, told: list[str], answers: list[Answer | None]) -> Answer:
-    """Note what a server is asked, and let the first of all give the answer in question."""
-    answer_well = server.service._answer
+def recording(server: LoopbackChunkServer, results: list[str], answers: list[Answer | None]) -> Answer:
+    """Record a server's requests, and make the first server that is asked send the injected answer."""
+    real_answer = server.service._answer
 
     def answer(channel: Channel, received: Received) -> None:
-        told.append(f"{server.path.name} {type(received.message).__name__}")
+        results.append(f"{server.path.name} {type(received.message).__name__}")
         given = answers.pop() if answers else None
-        (given or answer_well)(channel, received)
+        (given or real_answer)(channel, received)
 
     return answer
 
 
 def never(*_: object) -> NoReturn:
-    raise AssertionError("the masters need not be asked")
+    raise AssertionError("the masters must not be asked")
 
 
 @pytest.mark.parametrize("name", READS)
-def test_a_read_ends_alike_on_both_ways(
+def test_read_has_the_same_outcome_on_both_paths(
     name: str, servers: list[LoopbackChunkServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunk_reads, "PATIENCE_FIRST_S", 0.3 if name == "silence" else 60.0)
-    found = [read_with(servers, READS[name], is_short=is_short) for is_short in (True, False)]
+    found = [read_with(servers, READS[name], is_fast=is_fast) for is_fast in (True, False)]
     assert found[0] == found[1]
 
 
-def test_a_read_goes_the_short_way_when_a_connection_is_open(
+def test_read_takes_the_fast_path_on_an_open_connection(
     servers: list[LoopbackChunkServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read, asked = ReplicaReader.read, []
 
-    def noted_read(self: ReplicaReader, reading: ChunkRead, *, relocate: Relocate, path: str) -> None:
+    def recording_read(self: ReplicaReader, reading: ChunkRead, *, relocate: Relocate, path: str) -> None:
         asked.append(reading)
         read(self, reading, relocate=relocate, path=path)
 
-    monkeypatch.setattr(ReplicaReader, "read", noted_read)
-    read_with(servers, None, is_short=True)
-    assert len(asked) == 1, "only the first one, which opens the connection"
+    monkeypatch.setattr(ReplicaReader, "read", recording_read)
+    read_with(servers, None, is_fast=True)
+    assert len(asked) == 1, "only the first read, which opens the connection"
 
 
-def test_a_connection_stays_that_of_its_server_when_the_places_of_a_chunk_change(
+def test_connection_is_pooled_under_its_own_server_when_locations_change(
     servers: list[LoopbackChunkServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another thread noted new places while this one had asked the server that was the first."""
+    """Another thread updates the replica locations while this one waits for the previous first server."""
     monkeypatch.setattr(chunk_reads, "PATIENCE_FIRST_S", 0.01)
     handle = new_chunk_handle()
     for server in servers:
@@ -335,18 +334,18 @@ def test_a_connection_stays_that_of_its_server_when_the_places_of_a_chunk_change
     with closing(ChannelPool(KEY)) as pool:
         reader = ReplicaReader(pool, ServerHealth(), LocalReplicas(KEY, is_used=False), 20.0, is_hedged=False)
         reader.read_range(Located(0, 0, extent, (old,)), 0, view, relocate=never, path="/f")
-        answer, read, is_long = servers[0].service._answer, ReplicaReader.read, threading.Event()
+        answer, read, is_slow_path = servers[0].service._answer, ReplicaReader.read, threading.Event()
 
         def answer_late(channel: Channel, received: Received) -> None:
-            assert is_long.wait(30)
+            assert is_slow_path.wait(30)
             answer(channel, received)
 
-        def noted_read(self: ReplicaReader, reading: ChunkRead, *, relocate: Relocate, path: str) -> None:
-            is_long.set()
+        def recording_read(self: ReplicaReader, reading: ChunkRead, *, relocate: Relocate, path: str) -> None:
+            is_slow_path.set()
             read(self, reading, relocate=relocate, path=path)
 
         monkeypatch.setattr(servers[0].service, "_answer", answer_late)
-        monkeypatch.setattr(ReplicaReader, "read", noted_read)
+        monkeypatch.setattr(ReplicaReader, "read", recording_read)
         located = Located(0, 0, extent, (new,), first=old, first_until_s=time.monotonic() + 60)
         reader.read_range(located, OFFSET, view, relocate=never, path="/f")
         assert view == DATA[OFFSET : OFFSET + LENGTH]

@@ -1,7 +1,7 @@
-"""Does the time that a caller gave end each call when servers accept connections and then say nothing?
+"""The caller's timeout ends every call when servers accept connections and never respond.
 
-The servers stay silent for ever, and all patience of the library's own is made endless: only the caller's time can end
-a call. How long that takes is not measured.
+The library's internal timeouts are made effectively infinite, so only the caller's timeout can end a call. The tests do
+not measure how long that takes.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
 TIMEOUT_S = 0.5
 ENDLESS_S = 86_400.0
-WAIT_S = 60.0  # of a busy machine, for all calls of a test together
+WAIT_S = 60.0  # for all calls of a test, on a busy machine
 CHUNK = 256 * 1024
 DATA = os.urandom(2 * CHUNK + 12_345)
-COUNT = 60  # chunks of a batch, each of which is waited for
+COUNT = 60  # chunks in a batch; each could time out separately
 
 OWN, NEW = ([f"/{name}{number}" for number in range(COUNT)] for name in ("many/of its own ", "new "))
 
@@ -63,7 +63,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]
 
 
 def open_door(server: MemoryChunkServer) -> None:
-    """Let `intercept` also have the connections of readers on this machine."""
+    """Open the server's local socket and apply `intercept` to its connections too."""
     answer = server.service.local.handle
 
     def handle(channel: Channel) -> None:
@@ -75,7 +75,7 @@ def open_door(server: MemoryChunkServer) -> None:
 
 
 @contextmanager
-def endless_patience() -> Iterator[None]:
+def no_internal_timeouts() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for found in pkgutil.walk_packages(dfs.client.__path__, "dfs.client."):
             module = import_module(found.name)
@@ -86,16 +86,16 @@ def endless_patience() -> Iterator[None]:
 
 
 @contextmanager
-def silent_chunk_servers(cluster: MemoryCluster, count: int = 3) -> Iterator[None]:
-    """Let new connections be accepted, and nothing be said on them."""
+def unresponsive_chunk_servers(cluster: MemoryCluster, count: int = 3) -> Iterator[None]:
+    """Make chunk servers accept new connections and never respond."""
     is_over = threading.Event()
 
-    def stay_silent(_channel: Channel) -> bool:
+    def hang(_channel: Channel) -> bool:
         is_over.wait()
         return False
 
     for server in cluster.chunk_servers[:count]:
-        server.intercept = stay_silent
+        server.intercept = hang
     try:
         yield
     finally:
@@ -105,27 +105,27 @@ def silent_chunk_servers(cluster: MemoryCluster, count: int = 3) -> Iterator[Non
 
 
 @contextmanager
-def silent_masters(cluster: MemoryCluster) -> Iterator[None]:
-    """Let the system accept connections, and nobody look at them."""
+def unresponsive_masters(cluster: MemoryCluster) -> Iterator[None]:
+    """Block the masters' event loop, so that only the kernel accepts connections."""
     is_over = threading.Event()
 
-    async def stay_silent() -> None:
-        loop = asyncio.get_running_loop()  # that of all masters
-        loop.call_soon(loop.call_soon, is_over.wait)  # when it has told that this is done
+    async def hang() -> None:
+        loop = asyncio.get_running_loop()  # shared by all masters
+        loop.call_soon(loop.call_soon, is_over.wait)  # block only after `run` has returned
 
-    cluster.run(stay_silent())
+    cluster.run(hang())
     try:
         yield
     finally:
         is_over.set()
 
 
-def unended(cluster: MemoryCluster, folder: Path, calls: dict[str, Call]) -> list[str]:
-    """Make all calls at once, each by a client of its own; return those that did not end with an error."""
+def calls_without_error(cluster: MemoryCluster, directory: Path, calls: dict[str, Call]) -> list[str]:
+    """Run all calls concurrently, each with its own client. Return those that did not fail with an error."""
     left, lock = set(calls), threading.Lock()
 
     def make(name: str, call: Call) -> None:
-        own = folder / name
+        own = directory / name
         own.mkdir()
         with cluster.client(timeout_s=TIMEOUT_S) as client:
             try:
@@ -162,7 +162,7 @@ def together(client: DfsClient, _folder: Path) -> None:
         files.put(DATA, "/together 2")
 
 
-def read_on(client: DfsClient, _folder: Path) -> None:
+def read_sequentially(client: DfsClient, _folder: Path) -> None:
     with client.open("/file") as file:
         file.seek(10)
         while file.read(1000):
@@ -183,7 +183,7 @@ def verified(client: DfsClient, _folder: Path) -> None:
 WRITES: dict[str, Call] = {
     "put": lambda client, _: client.put(DATA, "/put"),
     "put small": lambda client, _: client.put(DATA[:50_000], "/put small"),
-    "put file": lambda client, folder: client.put(local(folder), "/put file"),
+    "put file": lambda client, directory: client.put(local(directory), "/put file"),
     "append": lambda client, _: client.append(DATA, "/file"),
     "write_at": lambda client, _: client.write_at("/file", 10, DATA),
     "open": written,
@@ -197,16 +197,16 @@ WRITES: dict[str, Call] = {
 READS: dict[str, Call] = {
     "read": lambda client, _: b"".join(client.read("/file")),
     "read_file": lambda client, _: client.read_file("/file"),
-    "get": lambda client, folder: client.get("/file", folder / "file"),
+    "get": lambda client, directory: client.get("/file", directory / "file"),
     "get stream": lambda client, _: client.get("/file", io.BytesIO()),
-    "open": read_on,
+    "open": read_sequentially,
     "open text": read_text,
     "read_at": lambda client, _: client.open("/file").read_at(1000, 1000),
     "read_ranges": lambda client, _: client.open("/file").read_ranges([(0, 10), (CHUNK, 10), (2 * CHUNK, 10)]),
     "get_many": lambda client, _: client.get_many([f"/many/{number}" for number in range(40)]),
     "get_many large": lambda client, _: client.get_many(["/file", "/other"] * 20),
-    "get_files": lambda client, folder: client.get_files(
-        {f"/many/{number}": folder / str(number) for number in range(40)}
+    "get_files": lambda client, directory: client.get_files(
+        {f"/many/{number}": directory / str(number) for number in range(40)}
     ),
     "fsspec": lambda client, _: fsspec_of(client).cat("/file"),
     "read the tail": lambda client, _: b"".join(client.read("/log")),
@@ -251,42 +251,45 @@ NAMES: dict[str, Call] = {
 }
 
 
-def local(folder: Path) -> Path:
-    path = folder / "source"
+def local(directory: Path) -> Path:
+    path = directory / "source"
     path.write_bytes(DATA)
     return path
 
 
 @pytest.mark.parametrize("calls", [WRITES, READS], ids=["writes", "reads"])
-def test_silent_chunk_servers_hold_no_call_for_longer_than_its_caller_allows(
+def test_calls_time_out_on_unresponsive_chunk_servers(
     cluster: MemoryCluster, tmp_path: Path, calls: dict[str, Call]
 ) -> None:
-    with endless_patience(), silent_chunk_servers(cluster):
-        assert unended(cluster, tmp_path, calls) == []
+    with no_internal_timeouts(), unresponsive_chunk_servers(cluster):
+        assert calls_without_error(cluster, tmp_path, calls) == []
 
 
-def test_silent_masters_hold_no_call_for_longer_than_its_caller_allows(cluster: MemoryCluster, tmp_path: Path) -> None:
-    with endless_patience(), silent_masters(cluster):
-        assert unended(cluster, tmp_path, NAMES | WRITES | {f"{name} ": call for name, call in READS.items()}) == []
+def test_calls_time_out_on_unresponsive_masters(cluster: MemoryCluster, tmp_path: Path) -> None:
+    with no_internal_timeouts(), unresponsive_masters(cluster):
+        assert (
+            calls_without_error(cluster, tmp_path, NAMES | WRITES | {f"{name} ": call for name, call in READS.items()})
+            == []
+        )
 
 
-def test_one_silent_chunk_server_is_left_for_others_in_the_time_that_the_caller_allows(tmp_path: Path) -> None:
+def test_client_fails_over_from_one_unresponsive_chunk_server_within_its_timeout(tmp_path: Path) -> None:
     with (
         MemoryCluster(tmp_path, chunk_servers=4, chunk_size=CHUNK) as cluster,
-        endless_patience(),
-        silent_chunk_servers(cluster, 1),
+        no_internal_timeouts(),
+        unresponsive_chunk_servers(cluster, 1),
         cluster.client(timeout_s=10.0) as client,
     ):
         client.put(DATA, "/file")
         assert b"".join(client.read("/file")) == DATA
 
 
-def test_reads_that_may_be_old_leave_a_silent_master_for_others(cluster: MemoryCluster) -> None:
+def test_stale_reads_fail_over_from_an_unresponsive_master(cluster: MemoryCluster) -> None:
     access = cluster.access()
     with socket.create_server(("127.0.0.1", 0)) as silent:
         masters = (f"127.0.0.1:{silent.getsockname()[1]}", *access.masters)
         with DfsClient(replace(access, masters=masters), stale_s=60) as client:
-            for _ in masters:  # each call begins with another one
+            for _ in masters:  # each call starts with a different master
                 assert client.stat("/file").size == len(DATA)
 
 
@@ -298,11 +301,14 @@ def test_reads_that_may_be_old_leave_a_silent_master_for_others(cluster: MemoryC
             lambda client, _: client.put_many({f"/{name}": DATA[:90_000] for name in range(COUNT)}),
         ),
         ((ReplicaReader, "read"), lambda client, _: client.get_many(OWN)),
-        ((ReplicaReader, "read"), lambda client, folder: client.get_files({path: folder / path[-2:] for path in OWN})),
+        (
+            (ReplicaReader, "read"),
+            lambda client, directory: client.get_files({path: directory / path[-2:] for path in OWN}),
+        ),
     ],
     ids=["put_many", "get_many", "get_files"],
 )
-def test_a_batch_does_not_wait_for_each_part(
+def test_batch_does_not_time_out_once_per_part(
     cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: tuple[type, str], call: Call
 ) -> None:
     monkeypatch.setattr(packs, "PACK_SIZE", 100_000)
@@ -313,6 +319,6 @@ def test_a_batch_does_not_wait_for_each_part(
         return wait(*arguments, **options)
 
     monkeypatch.setattr(*place, counted)
-    with silent_chunk_servers(cluster), cluster.client(timeout_s=TIMEOUT_S) as client, pytest.raises(DfsError):
+    with unresponsive_chunk_servers(cluster), cluster.client(timeout_s=TIMEOUT_S) as client, pytest.raises(DfsError):
         call(client, tmp_path)
     assert len(waits) < COUNT / 2

@@ -1,4 +1,4 @@
-"""Do ranges, snapshots and quotas work from end to end: library and command line, bytes and names?"""
+"""End-to-end tests of range writes, snapshots and quotas, through the library and the CLI."""
 
 from __future__ import annotations
 
@@ -48,18 +48,18 @@ def client(cluster: MemoryCluster) -> Iterator[DfsClient]:
 
 @pytest.fixture
 def run(client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Return a function that types one command."""
+    """Return a function that runs one command."""
     monkeypatch.chdir(tmp_path)
     runner = CliRunner(env={"DFS_SETTINGS": str(tmp_path / "metadata.json")})
     monkeypatch.setattr(client, "close", lambda: None)  # each command closes its client; this one is shared
 
-    def type_command(*arguments: str | Path) -> Result:
+    def run_command(*arguments: str | Path) -> Result:
         result = runner.invoke(cli, [str(argument) for argument in arguments], obj=Cli(client=client))
         if result.exception is not None and not isinstance(result.exception, SystemExit):
             raise result.exception
         return result
 
-    return type_command
+    return run_command
 
 
 def content(size: int, seed: int = 0) -> bytes:
@@ -95,7 +95,7 @@ def test_overwrites_in_place_at_any_offset_read_back_whole_and_in_part(client: D
     assert fetched(client, "/range/f") == expected
 
 
-def test_an_overwrite_of_a_version_that_is_no_more_changes_nothing(client: DfsClient) -> None:
+def test_overwrite_of_a_stale_version_changes_nothing(client: DfsClient) -> None:
     version = put(client, "/range/v", b"first").version
     client.write_at("/range/v", 0, b"F", version=version)
     with pytest.raises(Conflict, match="changed"):
@@ -105,9 +105,7 @@ def test_an_overwrite_of_a_version_that_is_no_more_changes_nothing(client: DfsCl
     assert fetched(client, "/range/v") == b"First"
 
 
-def test_a_file_of_very_many_small_overwrites_is_merged_by_itself(
-    client: DfsClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_fragmented_file_is_compacted_automatically(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repacking, "MERGE_AT_COUNT", 8)
     expected = bytearray(content(4000))
     put(client, "/range/many", bytes(expected))
@@ -123,10 +121,10 @@ def test_a_file_of_very_many_small_overwrites_is_merged_by_itself(
     assert fetched(client, "/range/many") == expected + b"." * 10
 
 
-def test_an_append_that_happened_does_not_fail_because_nothing_can_be_merged(
+def test_append_succeeds_when_the_following_compaction_fails(
     client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A program that was told of a failure would append the same once more."""
+    """Reporting a failure would make the caller append the data twice."""
 
     def fail(*_: object) -> None:
         raise ConnectionFailed("no chunk server answers")
@@ -141,10 +139,10 @@ def test_an_append_that_happened_does_not_fail_because_nothing_can_be_merged(
     assert fetched(client, "/range/sure") == b"Onetwothree"
 
 
-def test_a_change_that_is_merged_is_not_told_with_what_others_did_since(
+def test_status_after_compaction_excludes_concurrent_changes(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever relies on the version that he was told would write over what he never saw."""
+    """Otherwise, a caller that relies on the returned version could overwrite data that it never saw."""
     put(client, "/range/told", b"one")
     look = client.cluster_status
 
@@ -161,7 +159,7 @@ def test_a_change_that_is_merged_is_not_told_with_what_others_did_since(
         client.write_at("/range/told", 6, b"mine", version=status.version)
 
 
-def test_a_merge_gives_way_to_whoever_changes_the_file(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_yields_to_a_concurrent_write(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     put(client, "/range/race", b"one")
     for word in (b"two", b"three"):
         client.append(io.BytesIO(word), "/range/race")
@@ -177,7 +175,7 @@ def test_a_merge_gives_way_to_whoever_changes_the_file(client: DfsClient, monkey
     assert fetched(client, "/range/race") == b"ONEtwothree"
 
 
-def test_truncate_and_concat_move_no_bytes_and_join_what_was_written(client: DfsClient) -> None:
+def test_truncate_and_concat_copy_no_data(client: DfsClient) -> None:
     chunks = client.cluster_status().space.chunk_count
     one, two = content(CHUNK + 10, 1), content(CHUNK + 20, 2)
     put(client, "/join/1", one)
@@ -213,7 +211,7 @@ def test_a_snapshot_is_read_with_every_reading_call_and_never_changes(client: Df
         client.snapshots.create("/snap", "s")
 
 
-def test_the_changes_since_a_snapshot_are_told_and_undone(client: DfsClient) -> None:
+def test_snapshot_diff_and_restore(client: DfsClient) -> None:
     for name in ("keep", "change", "move", "drop"):
         put(client, f"/diff/d/{name}", name.encode())
     client.snapshots.create("/diff", "s")
@@ -238,7 +236,7 @@ def test_the_changes_since_a_snapshot_are_told_and_undone(client: DfsClient) -> 
 def test_a_snapshot_of_ten_thousand_files_makes_no_chunk_and_survives_their_removal(client: DfsClient) -> None:
     for number in range(10):
         put(client, f"/many/0/{number}", b"y")
-    for level in range(3):  # each holds the one before ten times
+    for level in range(3):  # each level holds ten copies of the previous one
         client.make_directory(f"/many/{level + 1}")
         for copy in range(10):
             client.copy(f"/many/{level}", f"/many/{level + 1}/{copy}", recursive=True)
@@ -272,7 +270,7 @@ def test_a_snapshot_has_every_record_that_was_appended_before_it(client: DfsClie
     assert fetched(client, "/records/.snapshot/s/log") == b"01234"
 
 
-def test_fsck_looks_at_open_tails_and_where_it_is_asked_to_at_snapshots(client: DfsClient, run: Run) -> None:
+def test_fsck_checks_open_tails_and_optionally_snapshots(client: DfsClient, run: Run) -> None:
     put(client, "/checked/old", content(1000))
     client.snapshots.create("/checked", "s")
     client.delete("/checked/old", skip_trash=True)
@@ -295,7 +293,7 @@ def test_fsck_looks_at_open_tails_and_where_it_is_asked_to_at_snapshots(client: 
     assert (kept["is_open"], kept["live"]) == (False, 3)
     assert "being appended to live=3 goal=3" in run("fsck", "/checked", "-files", "-blocks").output
     (page,) = client.inspection.survey("/checked")
-    assert page.chunks == (), "others than fsck see what is sealed only"
+    assert page.chunks == (), "by default, a survey lists only sealed chunks"
 
 
 # --- quotas
@@ -318,7 +316,7 @@ def test_a_quota_stops_a_put_and_says_what_to_do(client: DfsClient) -> None:
         client.quotas.set("/quota", names=0)
 
 
-def test_a_large_file_that_cannot_fit_is_refused_before_it_travels(client: DfsClient, tmp_path: Path) -> None:
+def test_large_file_over_quota_is_refused_before_the_upload(client: DfsClient, tmp_path: Path) -> None:
     client.make_directory("/small")
     client.quotas.set("/small", stored_size=4 << 20)
     source = tmp_path / "large"
@@ -335,7 +333,7 @@ def test_a_large_file_that_cannot_fit_is_refused_before_it_travels(client: DfsCl
     assert travelled == []
 
 
-def test_a_merge_that_is_interrupted_anywhere_changes_no_content_and_leaves_only_garbage(
+def test_interrupted_compaction_preserves_content(
     client: DfsClient, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = bytearray(content(4 * CHUNK))
@@ -344,7 +342,7 @@ def test_a_merge_that_is_interrupted_anywhere_changes_no_content_and_leaves_only
         expected[number * 20_000 : number * 20_000 + 7_000] = content(7_000, number)
         client.write_at("/interrupted", number * 20_000, bytes(expected[number * 20_000 : number * 20_000 + 7_000]))
     commit = client._calls.call
-    for allowed in (0, 1, 1):  # commits; the next chunk is stored, and its commit never sent
+    for allowed in (0, 1, 1):  # commits to allow; the next chunk is stored but never committed
         left = [allowed]
 
         def call(*arguments: Any, left: list[int] = left) -> Any:
@@ -366,7 +364,7 @@ def test_a_merge_that_is_interrupted_anywhere_changes_no_content_and_leaves_only
 # --- the command line
 
 
-def test_ranges_are_typed(run: Run, client: DfsClient) -> None:
+def test_range_commands(run: Run, client: DfsClient) -> None:
     for name in ("1", "2", "3"):
         put(client, f"/typed/{name}", name.encode() * 100)
     assert run("truncate", "-s", "50", "/typed/1").output == ""
@@ -378,7 +376,7 @@ def test_ranges_are_typed(run: Run, client: DfsClient) -> None:
     assert run("concat", "/typed/1").exit_code == 2
 
 
-def test_snapshots_are_typed(run: Run, client: DfsClient) -> None:
+def test_snapshot_commands(run: Run, client: DfsClient) -> None:
     put(client, "/shots/d/f", b"first")
     made = run("snapshot", "create", "/shots", "monday").output
     assert made == "created /shots/.snapshot/monday (1 file, 5 B, shared with the directory)\n"
@@ -403,7 +401,7 @@ def test_snapshots_are_typed(run: Run, client: DfsClient) -> None:
     assert run("snapshot", "ls", "/shots").output.count("\n") == 3
 
 
-def test_quotas_are_typed(run: Run, client: DfsClient) -> None:
+def test_quota_commands(run: Run, client: DfsClient) -> None:
     put(client, "/team/a/f", b"12345")
     assert run("quota", "set", "/team", "--names", "3", "--bytes", "1K").output == (
         "/team: 2 of 3 names; 15 B of 1.0 KiB with replicas\n"

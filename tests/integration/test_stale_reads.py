@@ -1,4 +1,4 @@
-"""Do reads that allow an age go on without a leader, and never beyond that age? Real processes."""
+"""Stale reads work without a leader and never exceed the staleness bound. Uses real processes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
         yield running
 
 
-def test_one_master_alone_answers_old_reads_until_they_are_too_old(cluster: ClusterUnderTest) -> None:
+def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         client.put(io.BytesIO(CONTENT), "/d/file", parents=True)
         leader = cluster.leader()
@@ -32,7 +32,7 @@ def test_one_master_alone_answers_old_reads_until_they_are_too_old(cluster: Clus
             return any(a.name == left and a.status and 0 <= a.status.stale_s < 5 for a in client.admin.masters())
 
         written_s = time.monotonic()
-        wait_until(lambda: is_known() and time.monotonic() - written_s > 1, 30, f"{left} knows its age")
+        wait_until(lambda: is_known() and time.monotonic() - written_s > 1, 30, f"{left} reports its staleness")
     for name in ("m1", "m2", "m3"):
         if name != left:
             cluster.kill(name)
@@ -51,20 +51,20 @@ def test_one_master_alone_answers_old_reads_until_they_are_too_old(cluster: Clus
         client.stat("/d/file")
 
 
-def test_old_reads_are_never_older_than_they_may_be(cluster: ClusterUnderTest) -> None:
-    """After waiting for the allowed age, every master's answer holds the change."""
+def test_stale_reads_respect_the_staleness_bound(cluster: ClusterUnderTest) -> None:
+    """Once the staleness bound has elapsed, every master's reply includes the change."""
     stale_s = 1.0
     with cluster.client() as writer, cluster.client(stale_s=stale_s) as reader:
         for number in range(5):
             writer.make_directory(f"/{number}")
             acknowledged_s = time.monotonic()
-            wait_until(lambda then=acknowledged_s: time.monotonic() - then > stale_s, 30, "the age has passed")  # type: ignore[misc]
-            for _ in range(9):  # three times at each master
+            wait_until(lambda then=acknowledged_s: time.monotonic() - then > stale_s, 30, "the bound elapses")  # type: ignore[misc]
+            for _ in range(9):  # three reads per master
                 assert reader.exists(f"/{number}")
 
 
-def test_an_age_that_cannot_be_is_refused(tmp_path: Path) -> None:
-    cluster = ClusterUnderTest(tmp_path)  # nothing of it has to run
+def test_invalid_staleness_bound_is_refused(tmp_path: Path) -> None:
+    cluster = ClusterUnderTest(tmp_path)  # never started
     for wrong in (-1.0, 1e9):
         with pytest.raises(InvalidArgument, match="allowed staleness"):
             cluster.client(stale_s=wrong)

@@ -1,4 +1,4 @@
-"""Can the state of a master be written down from its folder alone, when no master runs any more?"""
+"""A master's state can be exported from its data directory while no master is running."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ pytestmark = pytest.mark.timeout(240)
 
 
 def records(export: bytes) -> list[bytes]:
-    """Return what is stored: neither ends, sessions nor living writers."""
+    """Return an export's records without the header, trailer, sessions and writers."""
     return [line for line in export.splitlines()[1:-1] if json.loads(line)["type"] not in {"session", "writer"}]
 
 
-def contents(folder: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def contents(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-def test_the_folder_of_a_killed_leader_has_all_that_was_acknowledged(tmp_path: Path) -> None:
+def test_offline_export_of_a_killed_leader_has_everything_acknowledged(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, chunk_servers=2, settings={"replication": "2"}) as cluster:
         with cluster.client() as client:
             client.put(io.BytesIO(b"first"), "/before/file", parents=True)
@@ -32,7 +32,7 @@ def test_the_folder_of_a_killed_leader_has_all_that_was_acknowledged(tmp_path: P
         wait_until(
             lambda: any("options_set" in cluster.log_of(master.name) for master in cluster.config.masters),
             30,
-            "a new leader sets what cluster.ini says",
+            "the leader has applied the options of cluster.ini",
         )
         for server in cluster.config.chunk_servers:
             cluster.stop(server.name)  # nothing changes the state from here on
@@ -46,7 +46,7 @@ def test_the_folder_of_a_killed_leader_has_all_that_was_acknowledged(tmp_path: P
         saved = cluster.run_cli("admin", "export", "--folder", str(leader.data_dir), str(tmp_path / "state.jsonl"))
         assert saved.returncode == 0, saved.stderr
         assert records((tmp_path / "state.jsonl").read_bytes()) == records(running.stdout)
-        assert contents(leader.data_dir) == before, "the folder stays as it is"
+        assert contents(leader.data_dir) == before, "the export does not modify the directory"
         elsewhere = cluster.run_cli("admin", "export", "--folder", str(tmp_path))
         assert elsewhere.returncode == 3
         for master in cluster.config.masters:

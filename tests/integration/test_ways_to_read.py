@@ -1,4 +1,4 @@
-"""Does every way to read give the same bytes, whatever a file is made of? A cluster in memory, on real sockets."""
+"""Every read method returns the same data for every file layout. Uses an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ SMALL, LARGE = os.urandom(500), os.urandom(2 * CHUNK + 777)
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DfsClient]:
-    folder = tmp_path_factory.mktemp("cluster")
-    with MemoryCluster(folder, masters=2, chunk_servers=3, chunk_size=CHUNK) as cluster:
+    directory = tmp_path_factory.mktemp("cluster")
+    with MemoryCluster(directory, masters=2, chunk_servers=3, chunk_size=CHUNK) as cluster:
         cluster.run(cluster.master("m1").service.upgrade.raise_level("a test"))
         with cluster.client() as made:
             yield made
 
 
 def make_all(client: DfsClient) -> dict[str, bytes]:
-    """Make files of inline chunks, chunks, holes, shared chunks and parts of them; return what is in each."""
+    """Create files from inline, regular, shared and partial chunks and holes. Return the content of each."""
     made: dict[str, bytes] = {}
 
     def put(name: str, data: bytes) -> str:
@@ -70,7 +70,7 @@ def make_all(client: DfsClient) -> dict[str, bytes]:
     for path in list(packed)[::2]:
         client.copy(path, f"{path} copy")
         made[f"{path} copy"] = packed[path]
-    written = os.urandom(9 * CHUNK + 100)  # its last chunk is an inline one
+    written = os.urandom(9 * CHUNK + 100)  # the last chunk is inline
     with client.open("/ways/written", "wb") as file:
         file.write(written)
     with client.open("/ways/written", "ab") as file:
@@ -86,9 +86,9 @@ def make_all(client: DfsClient) -> dict[str, bytes]:
     return made
 
 
-def by_get(client: DfsClient, path: str, folder: Path) -> bytes:
-    client.get(path, folder / "got")
-    return (folder / "got").read_bytes()
+def by_get(client: DfsClient, path: str, directory: Path) -> bytes:
+    client.get(path, directory / "got")
+    return (directory / "got").read_bytes()
 
 
 def by_stream(client: DfsClient, path: str, _: Path) -> bytes:
@@ -107,7 +107,7 @@ def by_small_reads(client: DfsClient, path: str, _: Path) -> bytes:
         return b"".join(iter(lambda: file.read(150_001), b""))
 
 
-def by_places(client: DfsClient, path: str, _: Path) -> bytes:
+def by_read_at(client: DfsClient, path: str, _: Path) -> bytes:
     with client.open(path) as file:
         return b"".join(file.read_at(at, 120_001) for at in range(0, file.size, 120_001))
 
@@ -121,29 +121,29 @@ def by_many(client: DfsClient, path: str, _: Path) -> bytes:
     return client.get_many([path, "/ways/small"])[path]
 
 
-def by_files(client: DfsClient, path: str, folder: Path) -> bytes:
-    client.get_files({"/ways/small": folder / "other", path: folder / "one"})
-    return (folder / "one").read_bytes()
+def by_files(client: DfsClient, path: str, directory: Path) -> bytes:
+    client.get_files({"/ways/small": directory / "other", path: directory / "one"})
+    return (directory / "one").read_bytes()
 
 
-WAYS: list[Callable[[DfsClient, str, Path], bytes]] = [
-    *(by_get, by_stream, by_pieces, by_small_reads, by_places, by_ranges, by_many, by_files),
+METHODS: list[Callable[[DfsClient, str, Path], bytes]] = [
+    *(by_get, by_stream, by_pieces, by_small_reads, by_read_at, by_ranges, by_many, by_files),
     lambda client, path, _: client.read_file(path)[1],
     lambda client, path, _: b"".join(client.read(path)),
 ]
 
 
-def test_every_way_to_read_gives_the_same_bytes(client: DfsClient, tmp_path: Path) -> None:
+def test_every_read_method_returns_the_same_bytes(client: DfsClient, tmp_path: Path) -> None:
     expected = make_all(client)
 
-    def check(*ways: Callable[[DfsClient, str, Path], bytes]) -> None:
+    def check(*methods: Callable[[DfsClient, str, Path], bytes]) -> None:
         assert client.get_many(expected) == expected
         for path, data in expected.items():
             assert client.checksum(path).value == f"{crc32c(data):08x}", path
-            for way in ways:
-                assert way(client, path, tmp_path) == data, (path, way)
+            for method in methods:
+                assert method(client, path, tmp_path) == data, (path, method)
 
-    check(*WAYS)
+    check(*METHODS)
     for path in [path for path in expected if "packed" in path and not path.endswith("0")]:
         client.delete(path, skip_trash=True)
         del expected[path]

@@ -1,4 +1,1 @@
-"""What only this project's own tests and benchmarks need; not installed.
-
-Programs that use dfs test with dfs.testing.
-"""
+"""Helpers for this project's tests and benchmarks. Not installed; applications use dfs.testing."""

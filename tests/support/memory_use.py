@@ -1,4 +1,4 @@
-"""How much memory a process has needed, and a client in a process of its own that tells it of itself."""
+"""Measures peak memory use. When run as a program, it performs one transfer and reports its own peak."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from dfs.config import MIB, load_config
 
 
 def peak_size(pid: int | str = "self") -> int:
-    """Return the bytes that were resident at most in the life of a process."""
+    """Return the peak resident set size of a process in bytes."""
     for line in Path(f"/proc/{pid}/status").read_text("ascii").splitlines():
         if line.startswith("VmHWM:"):
             return int(line.split()[1]) * 1024
-    raise ValueError(f"the kernel tells no high-water mark of process {pid}")
+    raise ValueError(f"/proc/{pid}/status has no VmHWM")
 
 
 class Zeros(io.RawIOBase):
-    """A stream of `size` bytes that takes no memory."""
+    """A stream of `size` zero bytes that uses no memory."""
 
     def __init__(self, size: int) -> None:
         super().__init__()
@@ -51,16 +51,16 @@ def measure(client: DfsClient, work: str, path: str, local: Path, size: int) -> 
                 file.write(bytes(MIB))
         with client.open(path) as file:
             total = sum(map(len, iter(lambda: file.read(MIB), b"")))
-        assert total == size, f"{total} bytes of {size} came"
+        assert total == size, f"read {total} of {size} bytes"
     elif work == "get":
         client.get(path, local)
     else:
         total = sum(len(piece) for piece in client.read(path))
-        assert total == size, f"{total} bytes of {size} came"
+        assert total == size, f"read {total} of {size} bytes"
 
 
 def main() -> None:
-    """Do one transfer and print how much memory it needed over that of an idle client."""
+    """Run one transfer and print the idle and peak memory use as JSON."""
     parser = argparse.ArgumentParser()
     parser.add_argument("config", type=Path)
     parser.add_argument("work", choices=["put", "put stream", "open", "get", "read"])

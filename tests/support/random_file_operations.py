@@ -1,8 +1,8 @@
-"""Random operations on one file of a mounted folder, compared with a model in memory.
+"""Runs random operations on one file of a mount and compares the results with an in-memory model.
 
-A program of its own, so that a file system that hangs does not hang the test.
+This is a separate program so that a hung file system does not hang the test.
 
-random_file_operations.py FOLDER OPERATIONS SEED: exit status 0 when every byte and size was right.
+Usage: random_file_operations.py DIRECTORY OPERATIONS SEED. Exits with 0 if all data and sizes matched.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ import sys
 from pathlib import Path
 
 SIZE_MAX = 1024 * 1024
-PUNCH_HOLE_AND_KEEP_SIZE = 3  # of fallocate(2)
+PUNCH_HOLE_AND_KEEP_SIZE = 3  # fallocate(2) mode
 LIBC = ctypes.CDLL(None, use_errno=True)
 LENGTHS = (16, 5000, 70_000, 300_000)
 OPERATIONS = (
-    *("write", "write", "write", "append", "read", "read", "cut", "map_read", "map_write"),
+    *("write", "write", "write", "append", "read", "read", "truncate", "map_read", "map_write"),
     *("reopen", "sync", "allocate", "punch", "regrow", "copy", "rename"),
 )
 
 
 class Exerciser:
-    """One open file, and what must be in it."""
+    """An open file and its expected content."""
 
-    def __init__(self, folder: Path, seed: int) -> None:
-        self.path = folder / f"random-{seed}"
-        self.chance = random.Random(seed)
+    def __init__(self, directory: Path, seed: int) -> None:
+        self.path = directory / f"random-{seed}"
+        self.rng = random.Random(seed)
         self.fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         self.model = bytearray()
 
@@ -38,20 +38,20 @@ class Exerciser:
         self.model[offset : offset + len(data)] = data
 
     def step(self, operation: str) -> None:
-        offset = self.chance.randrange(SIZE_MAX)
-        length = self.chance.randrange(1, self.chance.choice(LENGTHS) + 1)
+        offset = self.rng.randrange(SIZE_MAX)
+        length = self.rng.randrange(1, self.rng.choice(LENGTHS) + 1)
         getattr(self, operation)(offset, length)
         size = os.fstat(self.fd).st_size
         assert size == len(self.model), f"{size} bytes instead of {len(self.model)}"
 
     def write(self, offset: int, length: int) -> None:
-        data = self.chance.randbytes(length)
+        data = self.rng.randbytes(length)
         assert os.pwrite(self.fd, data, offset) == length
         self.put(offset, data)
 
     def append(self, _offset: int, length: int) -> None:
         fd = os.open(self.path, os.O_WRONLY | os.O_APPEND)
-        data = self.chance.randbytes(min(length, 70_000))
+        data = self.rng.randbytes(min(length, 70_000))
         assert os.write(fd, data) == len(data)
         os.close(fd)
         self.put(len(self.model), data)
@@ -59,7 +59,7 @@ class Exerciser:
     def read(self, offset: int, length: int) -> None:
         assert os.pread(self.fd, length, offset) == self.model[offset : offset + length]
 
-    def cut(self, offset: int, _length: int) -> None:
+    def truncate(self, offset: int, _length: int) -> None:
         os.ftruncate(self.fd, offset)
         del self.model[offset:]
         self.put(offset, b"")
@@ -72,7 +72,7 @@ class Exerciser:
     def map_write(self, offset: int, length: int) -> None:
         if self.model:
             offset %= len(self.model)
-            data = self.chance.randbytes(min(length, len(self.model) - offset))
+            data = self.rng.randbytes(min(length, len(self.model) - offset))
             with mmap.mmap(self.fd, len(self.model)) as mapped:
                 mapped[offset : offset + len(data)] = data
                 mapped.flush()
@@ -90,13 +90,13 @@ class Exerciser:
         self.put(max(len(self.model), offset + length), b"")
 
     def punch(self, offset: int, length: int) -> None:
-        """Give the space of a range back, which keeps the size."""
+        """Punch a hole without changing the file size."""
         place = ctypes.c_long(offset), ctypes.c_long(length)
         assert not LIBC.fallocate(self.fd, PUNCH_HOLE_AND_KEEP_SIZE, *place), os.strerror(ctypes.get_errno())
         self.model[offset : offset + length] = bytes(len(self.model[offset : offset + length]))
 
     def copy(self, offset: int, length: int) -> None:
-        """Let the kernel copy a range behind the end, where it overlaps nothing."""
+        """Copy a range to the end of the file with copy_file_range, so that the ranges never overlap."""
         end, length = len(self.model), min(length, max(0, len(self.model) - offset))
         if length and end < SIZE_MAX:
             copied = os.copy_file_range(self.fd, self.fd, length, offset, end)
@@ -104,7 +104,7 @@ class Exerciser:
             self.put(end, self.model[offset : offset + copied])
 
     def regrow(self, offset: int, length: int) -> None:
-        """Cut, and grow again: zeros come in the place of what was there."""
+        """Truncate and extend again, which must replace the old data with zeros."""
         length = min(length, len(self.model) - offset)
         if length > 0:
             os.ftruncate(self.fd, offset)
@@ -113,7 +113,7 @@ class Exerciser:
             self.put(offset + length, b"")
 
     def rename(self, _offset: int, _length: int) -> None:
-        self.path = self.path.rename(self.path.with_suffix(f".{self.chance.randrange(1000)}"))
+        self.path = self.path.rename(self.path.with_suffix(f".{self.rng.randrange(1000)}"))
 
     def finish(self) -> None:
         os.close(self.fd)
@@ -122,10 +122,10 @@ class Exerciser:
         assert not self.path.exists()
 
 
-def main(folder: str, count: str, seed: str) -> None:
-    exerciser, story = Exerciser(Path(folder), int(seed)), list[str]()
+def main(directory: str, count: str, seed: str) -> None:
+    exerciser, story = Exerciser(Path(directory), int(seed)), list[str]()
     for number in range(int(count)):
-        story.append(exerciser.chance.choice(OPERATIONS))
+        story.append(exerciser.rng.choice(OPERATIONS))
         try:
             exerciser.step(story[-1])
         except (OSError, AssertionError) as error:

@@ -1,4 +1,4 @@
-"""Disks that sync at once. For tests of the command line: `run` types a command, `client` is what it talks to."""
+"""Unit test fixtures: fsync is disabled, and `run` executes a CLI command against the in-memory `client`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dfs.testing.memory_client import MemoryClient
 
 @pytest.fixture(autouse=True)
 def quick_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let no test wait for a disk: none here cuts the power of a real one. Tests of syncs put their own in place."""
+    """Make fsync and fdatasync no-ops. Tests of durability install their own replacements."""
     monkeypatch.setattr(os, "fsync", lambda _fd: None)
     monkeypatch.setattr(os, "fdatasync", lambda _fd: None)
 
@@ -30,16 +30,16 @@ def client() -> MemoryClient:
 
 @pytest.fixture
 def run(client: MemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
-    """Return a function that runs one command line; each starts afresh, settings stay between them."""
+    """Return a function that runs one command. Only the settings file persists between commands."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("dfs.config.SYSTEM_CONFIG", tmp_path / "etc" / "cluster.ini")  # never this machine's
+    monkeypatch.setattr("dfs.config.SYSTEM_CONFIG", tmp_path / "etc" / "cluster.ini")  # ignore the host's configuration
     runner = CliRunner(env={"DFS_SETTINGS": str(tmp_path / "metadata.json")})
 
-    def type_command(*arguments: str | Path, stdin: bytes = b"", connected: bool = True) -> Result:
+    def run_command(*arguments: str | Path, stdin: bytes = b"", connected: bool = True) -> Result:
         context = Cli(client=cast(DfsClient, client) if connected else None)
         result = runner.invoke(cli, [str(argument) for argument in arguments], input=stdin, obj=context)
         if result.exception is not None and not isinstance(result.exception, SystemExit):
             raise result.exception
         return result
 
-    return type_command
+    return run_command

@@ -1,1 +1,1 @@
-"""Every parser of dfs under bytes that nobody meant: out may come a result or an error of the tree, no third."""
+"""Fuzzing of all dfs parsers: any input must give a result or a `DfsError`."""

@@ -1,4 +1,4 @@
-"""Fuzzed files and answers: what lies on a disk beside chunks and logs, and what comes in at the smaller doors."""
+"""Fuzz targets for auxiliary on-disk files, the metrics port and the client's side of the handshake."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ HANDLE = ChunkHandle(bytes(range(16)))
 KEY = ClusterKey.from_secret(b"a secret of more than thirty-two bytes", "fuzz")
 VOLUME = VolumeName(1, b"saltsalt")
 CLUSTER = "fuzz"
-REQUEST_S = 5.0  # nobody waits: the peer has said all that it will say
+REQUEST_S = 5.0  # never reached, because the peer has closed its side
 SERVER_ID = "73" * 16
 
 
 @cache
-def _folder() -> Path:
-    """Return a folder in memory, if there is one, that is gone when this process ends."""
+def _directory() -> Path:
+    """Return a temporary directory, in memory if possible, that is removed at exit."""
     shared = Path("/dev/shm")
     folder = Path(tempfile.mkdtemp(prefix="dfs-fuzz-", dir=shared if shared.is_dir() else None))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
@@ -63,7 +63,7 @@ def _folder() -> Path:
 
 
 def _file(name: str, data: bytes) -> Path:
-    path = _folder() / name
+    path = _directory() / name
     path.parent.mkdir(exist_ok=True)
     path.write_bytes(data)
     return path
@@ -73,8 +73,8 @@ def _file(name: str, data: bytes) -> Path:
 
 
 def volume(data: bytes) -> None:
-    """A volume as it lies on a disk; and the same with the checksum and the offset of every header put right."""
-    for content in (data, _headers_put_right(data)):
+    """Scan a volume as given, and again with valid checksums and offsets in its headers."""
+    for content in (data, _with_valid_headers(data)):
         fd = memfd_create("volume")
         try:
             os.pwrite(fd, content, 0)
@@ -83,10 +83,10 @@ def volume(data: bytes) -> None:
             os.close(fd)
         ends = [0, *(header.offset + header.size for header in found.headers)]
         assert all(header.offset >= end for header, end in zip(found.headers, ends, strict=False)), "records overlap"
-        assert found.end == ends[-1] <= len(content), "a record stands behind the end of its volume"
+        assert found.end == ends[-1] <= len(content), "a record extends past the end of its volume"
 
 
-def _headers_put_right(data: bytes) -> bytes:
+def _with_valid_headers(data: bytes) -> bytes:
     fixed, at = bytearray(data), 0
     while at + HEADER_SIZE <= len(fixed):
         fixed[at + 8 : at + 16] = at.to_bytes(8, "little")
@@ -98,7 +98,7 @@ def _headers_put_right(data: bytes) -> bytes:
 
 
 def volume_index(data: bytes) -> None:
-    """The index of a full volume behind a right checksum."""
+    """Decode the index of a full volume, with a valid checksum appended."""
     headers, _end = decode_index(data + crc32c(data).to_bytes(4, "little"))
     list(headers)
 
@@ -124,13 +124,13 @@ def _index_sample() -> bytes:
 
 
 def seal(data: bytes) -> None:
-    """What a tail was sealed as, as it lies on a disk; what is no whole frame gets a right checksum, too."""
+    """Read a tail's seal file. If the input is not a valid frame, retry with a valid checksum."""
     if read_seal(_file("seal", data), HANDLE) is None:
         read_seal(_file("seal", encode_frame(HANDLE, data)), HANDLE)
 
 
 def identity(data: bytes) -> None:
-    """`server.json` of a data directory."""
+    """Load the `server.json` of a data directory."""
     path = _file(f"data/{IDENTITY_FILE}", data)
     _, directories = claim([path.parent], CLUSTER)
     for directory in directories:
@@ -138,53 +138,54 @@ def identity(data: bytes) -> None:
 
 
 def scrub_position(data: bytes) -> None:
-    """Where the scrubber is; it never raises."""
+    """Load the scrubber's position, which must never raise."""
     folder = _file(f"scrub/{POSITION_FILE}", data).parent
     position = PositionFiles(lambda: [folder]).load()
     bytes.fromhex(position.verified)
 
 
 def checkpoint_file(data: bytes) -> None:
-    """A checkpoint of a master as it lies on a disk, and its first frames behind right checksums."""
+    """Read a master's checkpoint file."""
     _, pieces = open_checkpoint(_file("checkpoint", data))
     for _ in pieces:
         pass
 
 
 def pid_file(data: bytes) -> None:
-    """Which process a daemon is; whatever it says, no process may be taken for it that is not.
+    """Load a PID file. No content may cause the wrong process to be identified as a daemon.
 
-    A fuzzer that watches comparisons finds a boot id and a start time in minutes: a file may name a real process.
+    A fuzzer that traces comparisons finds a boot ID and a start time within minutes, so a file can match a real
+    process.
     """
     mark = ProcessMark.load(_file("pid", data))
     if mark is not None and mark.is_running:
-        assert mark == ProcessMark.of(mark.pid), "a process was taken for a daemon that is another one"
+        assert mark == ProcessMark.of(mark.pid), "the wrong process was identified as a daemon"
 
 
 def secret(data: bytes) -> None:
-    """The secret file."""
+    """Load the secret file."""
     path = _file("secret", data)
     path.chmod(0o600)
     ClusterKey.load(path, CLUSTER)
 
 
 def undo_journal(data: bytes) -> None:
-    """What a chaos run has to undo: a list of steps, or words on why the file cannot be read."""
+    """Load a chaos run's undo journal, which must give either its steps or an error message."""
     path = _file("journals/run.undo", data)
     damaged: dict[Path, str] = {}
     found = unfinished(path.parent, damaged)
-    assert len(found) + len(damaged) == 1, "a journal is neither read nor called damaged"
+    assert len(found) + len(damaged) == 1, "the journal was neither read nor reported as damaged"
     if found:
         journal = Journal.resume(path)
         assert [step for _, step in reversed(journal.steps)] == list(found[0].steps)
         for number, _ in journal.steps:
             journal.done(number)
         journal.close()
-        assert not path.exists(), "all is undone, and the journal is still there"
+        assert not path.exists(), "the journal remains after all steps were undone"
 
 
 def chaos_report(data: bytes) -> None:
-    """report.json of a chaos run."""
+    """Load the report.json of a chaos run."""
     load_report(_file("report/report.json", data).parent)
 
 
@@ -222,11 +223,11 @@ def _checkpoint_sample() -> bytes:
         return path.read_bytes()
 
 
-# --- doors --------------------------------------------------------------------------------------------------
+# --- network endpoints --------------------------------------------------------------------------------------
 
 
 def metrics_request(data: bytes) -> None:
-    """What comes in at the metrics port: a request or a refusal."""
+    """Parse a request on the metrics port."""
     peer, ours = socket.socketpair()
     with peer, ours, contextlib.suppress(BadRequestError):
         peer.sendall(data)
@@ -237,17 +238,17 @@ def metrics_request(data: bytes) -> None:
 
 
 def welcome(data: bytes) -> None:
-    """What a client is answered, at a port and at the local socket alike, by somebody without the secret."""
+    """Feed the client a handshake reply from a peer without the secret. TCP and the local socket share this code."""
     initiator = Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, bytes(32), endpoints=("", ""))
     initiator.start()
     while initiator.needed:  # a hello, then proofs
         piece, data = data[: initiator.needed], data[initiator.needed :]
         initiator.receive(piece.ljust(initiator.needed, b"\0"))
-    raise AssertionError("a daemon without the secret was believed")
+    raise AssertionError("a daemon without the secret was accepted")
 
 
 def _welcome_sample() -> bytes:
-    """From a daemon with another secret."""
+    """Return the handshake reply of a daemon with another secret."""
     other = ClusterKey.from_secret(b"another secret, of thirty-two bytes!", "fuzz")
     acceptor = Handshake(Role.ACCEPTOR, other.handshake_key, other.cluster, b"n" * 32, endpoints=("", ""))
     hello = Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, bytes(32), endpoints=("", "")).start()
@@ -260,7 +261,7 @@ def _welcome_sample() -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """`run` returns or raises an error of the tree for whatever bytes; `samples` are sound ones."""
+    """A fuzz target. For any input, `run` returns or raises `DfsError`. `samples` are valid inputs."""
 
     run: Callable[[bytes], object]
     samples: tuple[bytes, ...]

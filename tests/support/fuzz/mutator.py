@@ -1,6 +1,6 @@
-"""Bytes that nobody meant, made from sound ones by chance: quick enough for every run of the tests.
+"""Random mutation of valid inputs, fast enough for every test run.
 
-A coverage-guided fuzzer goes deeper: tests.support.fuzz.run.
+For coverage-guided fuzzing, see tests.support.fuzz.run.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ import random
 from collections.abc import Iterator, Sequence
 
 SIZE_MAX = 16 * 1024  # bytes
-DAMAGES_MAX = 6  # of one input
+DAMAGES_MAX = 6  # mutations per input
 _INTERESTING = (b"\0", b"\x7f", b"\x80", b"\xff", b"\xff" * 4, b"\xc0", b"\xdd\xff\xff\xff\xff", b"\n", b"9" * 25)
 
 
 def damaged(samples: Sequence[bytes], seed: int, count: int) -> Iterator[bytes]:
-    """Yield every sample, then `count` inputs made from them; the same for the same seed."""
+    """Yield every sample, then `count` mutated inputs. The output is deterministic for a given seed."""
     yield from samples
     rng = random.Random(seed)
     for _ in range(count):
@@ -34,13 +34,13 @@ def _damage(data: bytes, samples: Sequence[bytes], rng: random.Random) -> bytes:
             return data[:at] + rng.choice(_INTERESTING) + data[end:]
         case 2:
             return data[:at] + rng.randbytes(end - at) + data[end:]
-        case 3:  # cut out
+        case 3:  # delete a range
             return data[:at] + data[end:]
-        case 4:  # cut off
+        case 4:  # truncate
             return data[:at]
-        case 5:  # doubled
+        case 5:  # repeat a range
             return data[:end] + data[at:end] * rng.randint(1, 8) + data[end:]
-        case _:  # a piece of another sample
+        case _:  # splice in part of another sample
             other = rng.choice(samples) if samples else data
             start = rng.randrange(len(other) + 1)
             return data[:at] + other[start : start + 64] + data[at:]

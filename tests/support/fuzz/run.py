@@ -1,8 +1,6 @@
-"""Fuzz one parser, guided by coverage: `python -m tests.support.fuzz.run TARGET SECONDS`; `all`
-takes one after another.
+"""Coverage-guided fuzzing: `python -m tests.support.fuzz.run TARGET SECONDS`. The target `all` runs each in turn.
 
-`make fuzz` installs the atheris that it needs. A failing input is printed and written to build/fuzz; put it into a
-test.
+`make fuzz` installs the required atheris. A failing input is printed and saved in build/fuzz; add it to a test.
 """
 
 from __future__ import annotations
@@ -13,9 +11,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-FOLDER = Path("build/fuzz")
+OUTPUT_DIRECTORY = Path("build/fuzz")
 INPUT_SIZE_MAX = 16 * 1024  # bytes
-INPUT_TIMEOUT_S = 10  # an input that takes longer is a hang
+INPUT_TIMEOUT_S = 10  # a longer run counts as a hang
 MEMORY_MAX_MIB = 1024
 
 
@@ -26,11 +24,11 @@ def main() -> int:
     targets = importlib.import_module("tests.support.fuzz.targets").TARGETS
     failed = []
     for target in targets:
-        _say(f"--- {target}")
+        _print(f"--- {target}")
         command = [sys.executable, "-m", "tests.support.fuzz.run", target, seconds]
         if subprocess.run(command, check=False).returncode:
             failed.append(target)
-    _say(f"failed: {', '.join(failed)}" if failed else f"{len(targets)} parsers, {seconds} s each: no input broke one")
+    _print(f"failed: {', '.join(failed)}" if failed else f"{len(targets)} parsers, {seconds} s each: no failures")
     return 1 if failed else 0
 
 
@@ -38,11 +36,11 @@ def _fuzz(name: str, seconds: int) -> int:
     try:
         atheris: Any = importlib.import_module("atheris")
     except ImportError:
-        _say("atheris is not installed; `make fuzz` does that")
+        _print("atheris is not installed; run `make fuzz`")
         return 2
     with atheris.instrument_imports(include=["dfs"]):
         targets = importlib.import_module("tests.support.fuzz.targets")
-    corpus = FOLDER / name
+    corpus = OUTPUT_DIRECTORY / name
     corpus.mkdir(parents=True, exist_ok=True)
     for number, sample in enumerate(targets.TARGETS[name].samples):
         (corpus / f"sample{number}").write_bytes(sample)
@@ -53,16 +51,16 @@ def _fuzz(name: str, seconds: int) -> int:
         f"-max_len={INPUT_SIZE_MAX}",
         f"-timeout={INPUT_TIMEOUT_S}",
         f"-rss_limit_mb={MEMORY_MAX_MIB}",
-        f"-artifact_prefix={FOLDER}/{name}-",
+        f"-artifact_prefix={OUTPUT_DIRECTORY}/{name}-",
         "-print_final_stats=1",
         "-verbosity=0",
     ]
     atheris.Setup(options, lambda data: targets.check(name, data))
-    atheris.Fuzz()  # ends this process
+    atheris.Fuzz()  # exits the process
     return 0
 
 
-def _say(line: str) -> None:
+def _print(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 

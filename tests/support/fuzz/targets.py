@@ -1,7 +1,7 @@
-"""What is fuzzed: each target takes any bytes and raises only when a parser did what it must not do.
+"""Fuzz targets. Each accepts arbitrary bytes; any exception other than `DfsError` is a bug.
 
-Checksums are put right where a fuzzer would never guess them: behind them are parsers, too, and a disk or a peer that
-lies with a right checksum must not crash anybody either.
+Targets fix up checksums that a fuzzer would never guess, in order to reach the parsers behind them. Bad data with a
+valid checksum must not crash a daemon either.
 """
 
 from __future__ import annotations
@@ -56,22 +56,22 @@ def _frames(data: bytes) -> None:
 
 
 def _messages(data: bytes) -> None:
-    """The number of a message and its header, as behind a right frame."""
+    """Decode a type code and a message header, as if they came from a valid frame."""
     message = decode(int.from_bytes(data[:2], "big"), data[2:])
-    assert decode(message.type_code, encode(message)) == message, "a message changes by being sent on"
+    assert decode(message.type_code, encode(message)) == message, "the message does not round-trip"
 
 
 def _hello(data: bytes) -> None:
     acceptor = Handshake(Role.ACCEPTOR, KEY.handshake_key, KEY.cluster, bytes(32), endpoints=("", ""))
     while acceptor.needed:  # a hello in one or two pieces, and a proof
-        assert not acceptor.is_done, "a hello alone opens no connection"
+        assert not acceptor.is_done, "a hello alone must not complete the handshake"
         piece, data = data[: acceptor.needed], data[acceptor.needed :]
         acceptor.receive(piece.ljust(acceptor.needed, b"\0"))
-    raise AssertionError("a peer without the secret was let in")
+    raise AssertionError("a peer without the secret was accepted")
 
 
 def _hello_sample(*, is_old: bool) -> bytes:
-    """One that is not the acceptor's own."""
+    """Return a hello with a nonce that differs from the acceptor's."""
     return Handshake(
         Role.INITIATOR, KEY.handshake_key, KEY.cluster, b"n" * 32, endpoints=("", ""), is_old=is_old
     ).start()
@@ -82,7 +82,7 @@ def _raft(data: bytes) -> None:
 
 
 def _journal(data: bytes) -> None:
-    """The payloads of records, behind right checksums: kind, two numbers and a payload each."""
+    """Replay journal records with valid checksums. Each has a kind, two numbers and a payload."""
     segment = encode_head(1, 0, 7, "m1")
     head = parse_head(segment)
     assert head is not None
@@ -94,7 +94,7 @@ def _journal(data: bytes) -> None:
 
 
 def _segment(data: bytes) -> None:
-    """A whole segment as it lies on disk, and its head behind a right checksum."""
+    """Parse a raw journal segment, and a segment header with a valid checksum."""
     payload = data[:64]
     parse_head(encode_record(Kind.HEAD, 1, 0, payload, salt=0))
     head = parse_head(data)
@@ -103,7 +103,7 @@ def _segment(data: bytes) -> None:
 
 
 def _checkpoint(data: bytes) -> None:
-    """The pieces of a checkpoint, behind right checksums; each begins with its size."""
+    """Load length-prefixed checkpoint pieces, bypassing the checksums."""
     pieces = []
     while data:
         size = int.from_bytes(data[:2], "big")
@@ -112,15 +112,15 @@ def _checkpoint(data: bytes) -> None:
     state, again = MasterState(), MasterState()
     state.load(pieces)
     again.load(state.dump())
-    assert list(again.dump()) == list(state.dump()), "a state changes by being dumped and loaded"
+    assert list(again.dump()) == list(state.dump()), "the state does not round-trip"
 
 
 def _commands(data: bytes) -> None:
-    """Log entries; each begins with its size. Whatever they say, the state stays sound and meets no bug."""
+    """Apply length-prefixed log entries. No entry may break an invariant or cause a fault."""
     state = MasterState()
     while data:
         size = int.from_bytes(data[:2], "big")
-        with contextlib.suppress(VersionMismatch):  # it would end a master; nothing of it was applied
+        with contextlib.suppress(VersionMismatch):  # stops a real master before anything is applied
             state.apply_encoded(data[2 : 2 + size])
         data = data[2 + size :]
     assert state.fault is None, state.fault
@@ -132,12 +132,12 @@ def _export(data: bytes) -> None:
 
 
 def _tail(data: bytes) -> None:
-    """The end of a replica's file; the first two bytes are the length that its size promises."""
+    """Decode a replica file's footer. The first two bytes are the data length implied by the file size."""
     decode_footer(data[2:], int.from_bytes(data[:2], "big"), HANDLE)
 
 
 def _tail_log(data: bytes) -> None:
-    """The file of a tail that records are appended to: behind two bytes of length its data, then its journal."""
+    """Parse a tail file. The input is a two-byte length, the data, and then the journal."""
     size = int.from_bytes(data[:2], "big")
     fd = memfd_create("tail")
     try:
@@ -149,7 +149,7 @@ def _tail_log(data: bytes) -> None:
 
 
 def _old_tail_log(data: bytes) -> None:
-    """The same in its first format: all of it a journal, data behind each head."""
+    """Parse a tail file in format 1, where the data follows each journal header."""
     fd = memfd_create("tail")
     try:
         os.pwrite(fd, data, 0)
@@ -159,7 +159,7 @@ def _old_tail_log(data: bytes) -> None:
 
 
 def _records(data: bytes) -> None:
-    """A round of records from another server: a head, and behind its first two bytes of length the data."""
+    """Check a batch of replicated records. The input is a two-byte length, the message header, and then the data."""
     size = int.from_bytes(data[:2], "big")
     message = decode(ReplicateRecords.type_code, data[2 : 2 + size])
     if isinstance(message, ReplicateRecords):
@@ -194,19 +194,19 @@ def _config(data: bytes) -> None:
 
 
 def _mount_request(data: bytes) -> None:
-    """A request of the kernel, whose size is put right."""
+    """Parse a FUSE request, with its length field corrected."""
     if len(data) >= 4:
         data = len(data).to_bytes(4, "little") + data[4:]
     parse_request(memoryview(data))
 
 
 def _settings(data: bytes) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "metadata.json"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "metadata.json"
         path.write_bytes(data)
         settings = Settings.load(path)
         settings.save(path)
-        assert Settings.load(path) == settings, "settings change by being saved"
+        assert Settings.load(path) == settings, "the settings do not round-trip"
 
 
 # --- samples ------------------------------------------------------------------------------------------------
@@ -246,7 +246,7 @@ def _messages_samples() -> tuple[bytes, ...]:
 
 
 def _mount_samples() -> tuple[bytes, ...]:
-    """Without a header's other fields: the kind, then what follows for it."""
+    """Return FUSE requests with an opcode and a body. The other header fields are zero."""
     number, size = (7).to_bytes(8, "little"), (5).to_bytes(4, "little")
     bodies = {
         1: b"name\0",
@@ -290,6 +290,6 @@ TARGETS: dict[str, Target] = {
 
 
 def check(name: str, data: bytes) -> None:
-    """Run a target; an error of the tree is an answer, anything else is raised."""
+    """Run a target. `DfsError` is an acceptable result; any other exception propagates."""
     with contextlib.suppress(DfsError):
         TARGETS[name].run(data)
