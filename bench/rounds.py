@@ -36,7 +36,7 @@ class Sizes:
     listed: int = 1_000  # entries in the listed directory
     records: int = 10_000  # small records to append
     appenders: int = 16
-    sources: int = 700  # files in the source tree for tar and git
+    sources: int = 500  # files in the source tree for tar and git
     overwrites: int = 1_200  # fsynced 4 KiB overwrites
     commits: int = 200  # SQLite transactions
     master_files: int = 1_000_000  # files in the master whose memory is measured
