@@ -247,7 +247,7 @@ def test_passed_descriptor_is_read_only_and_has_its_own_offset(local: LocalServe
 
 def test_volume_descriptors_are_not_passed(local: LocalServer) -> None:
     handle = put(local.server.store, b"small").handle
-    with pytest.raises(InvalidArgument, match="shares a file"):
+    with pytest.raises(InvalidArgument, match="shares a volume file"):
         opened(local, handle)
 
 
@@ -300,7 +300,7 @@ def test_local_replica_detects_bit_flips_and_truncation(local: LocalServer) -> N
     assert replica.read(0, buffer)
     assert buffer == data[:BLOCK_SIZE]
     flip(path_of(local.server.path, handle), 100)
-    with pytest.raises(DfsError, match="wrong bytes at 0"):
+    with pytest.raises(DfsError, match="checksum mismatch at byte 0"):
         replica.read(0, buffer)
     os.truncate(path_of(local.server.path, handle), 10)
     with pytest.raises(DfsError, match="ends before"):
