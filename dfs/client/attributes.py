@@ -27,11 +27,9 @@ SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
 class AttributeCalls(Caller):
     """The attribute methods of `DfsClient`. With `follow_symlinks=False` they act on a symbolic link itself."""
 
-    _has_level = False  # the cluster supports attributes and preconditions; the feature level never decreases
-
     if TYPE_CHECKING:
 
-        def stat(self, path: str) -> FileStatus: ...
+        def stat(self, path: paths.AnyPath) -> FileStatus: ...
 
     def chmod(self, path: str, mode: int, *, follow_symlinks: bool = True) -> None:
         """Set the permission bits of a file or directory."""
@@ -53,13 +51,14 @@ class AttributeCalls(Caller):
         """Set the modification time from `times` (seconds) or `ns` (nanoseconds), by default to the current time.
 
         Both are (atime, mtime) pairs, as in `os.utime`. The access time is ignored. The modification time is stored in
-        microseconds and clamped to the years 1970 to 9999.
+        nanoseconds (microseconds below feature level 3) and clamped to the years 1970 to 9999.
         """
         if times is not None and ns is not None:
             raise InvalidArgument("give `times` or `ns`, not both")
-        mtime_us = TIME_NOW if times is None else kept_time_us(round(times[1] * 1_000_000) * 1000)
-        mtime_us = mtime_us if ns is None else kept_time_us(ns[1])
-        self.set_attributes(path, NewAttributes(mtime_us=mtime_us), follow_symlinks=follow_symlinks)
+        if times is not None:
+            ns = 0, round(times[1] * 1_000_000) * 1000  # a float does not resolve nanoseconds
+        new = NewAttributes(mtime_us=TIME_NOW) if ns is None else with_mtime(NewAttributes(), ns[1])
+        self.set_attributes(path, new, follow_symlinks=follow_symlinks)
 
     def set_attributes(
         self, path: str, attributes: NewAttributes, *, follow_symlinks: bool = True, inode: int = 0, version: int = 0
@@ -161,11 +160,8 @@ class AttributeCalls(Caller):
 
     def _require_attributes(self) -> None:
         """Raise `Unsupported` at feature level 1, where masters ignore attributes and preconditions."""
-        if not self._has_level:
-            level = self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).level
-            if level < LEVEL_ATTRIBUTES:
-                raise Unsupported("the cluster's feature level is too low for this; run `dfs admin finish-upgrade`")
-            self._has_level = True
+        if not self._has_feature_level(LEVEL_ATTRIBUTES):
+            raise Unsupported("the cluster's feature level is too low for this; run `dfs admin finish-upgrade`")
 
 
 def _link_bytes(target: paths.AnyPath) -> bytes:
@@ -183,11 +179,23 @@ def kept_time_us(time_ns: int) -> int:
     return min(max(0, time_ns // 1000), TIME_MS_MAX * 1000)
 
 
+def kept_time_ns(time_ns: int) -> int:
+    """Clamp a time in nanoseconds to the years 1970 to 9999."""
+    return min(max(0, time_ns), TIME_MS_MAX * 1_000_000)
+
+
+def with_mtime(attributes: NewAttributes, time_ns: int) -> NewAttributes:
+    """Return `attributes` with a modification time in nanoseconds, clamped to the stored range."""
+    mtime_us, rest_ns = divmod(kept_time_ns(time_ns), 1000)
+    return msgspec.structs.replace(attributes, mtime_us=mtime_us, mtime_rest_ns=rest_ns)
+
+
 def attributes_of(local_stat: os.stat_result) -> NewAttributes:
     """Return a local file's mode and modification time, and its owner if this process runs as root."""
     uid, gid = (local_stat.st_uid, local_stat.st_gid) if os.geteuid() == 0 else (None, None)
-    mtime_us = kept_time_us(local_stat.st_mtime_ns)
-    return NewAttributes(stat.S_IMODE(local_stat.st_mode), uid, gid, mtime_us, creator=creator().creator)
+    mtime_us, rest_ns = divmod(kept_time_ns(local_stat.st_mtime_ns), 1000)
+    mode = stat.S_IMODE(local_stat.st_mode)
+    return NewAttributes(mode, uid, gid, mtime_us, creator=creator().creator, mtime_rest_ns=rest_ns)
 
 
 def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) -> None:
@@ -207,7 +215,7 @@ def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) ->
                 mode &= ~SET_IDS
         with contextlib.suppress(PermissionError):
             Path(path).chmod(mode)
-    time_ns = status.mtime_us * 1000 or status.mtime_ms * 1_000_000
+    time_ns = (status.mtime_us or status.mtime_ms * 1000) * 1000 + status.mtime_rest_ns
     os.utime(path, ns=(time_ns, time_ns))
 
 

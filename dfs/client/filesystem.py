@@ -12,9 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import Any, Literal, TypeVar, overload
-
-import msgspec
+from typing import Any, Literal, overload
 
 from dfs import paths
 from dfs.checksum import Buffer
@@ -23,7 +21,7 @@ from dfs.client.appender import Appender, finish_appending
 from dfs.client.attributes import attributes_of, creator, told
 from dfs.client.inspection import Inspection
 from dfs.client.local_files import local_error
-from dfs.client.locks import LockCalls
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.open_file import DfsFile
 from dfs.client.packs import Failures, HeldItem, Packer, PackEvents, PackItem
 from dfs.client.plan import ServerHealth
@@ -46,23 +44,19 @@ from dfs.client.write.chunks import ChunkWriter
 from dfs.client.write.sources import Source, Target, named, opened, pack_item
 from dfs.client.write.upload import NO_CALL, Upload
 from dfs.client.writer import DfsWriter, TextWriter, checked_mode
-from dfs.clock import Deadline
 from dfs.errors import (
     AlreadyExists,
     DfsError,
     InvalidArgument,
     IsADirectory,
-    LinkLoop,
     NotADirectory,
     NotFound,
-    Unsupported,
 )
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey
-from dfs.net.parts import HOLE_NUMBER, FileStatus, Kind, MasterStatus, NewAttributes, NewExtent, TrashEntry
+from dfs.net.parts import HOLE_NUMBER, FileStatus, Kind, MasterStatus, NewAttributes, NewExtent
 from dfs.paths import AnyPath
 
-T = TypeVar("T", bound=m.Message)
 WritingMode = Literal["wb", "xb", "ab"]
 
 TIMEOUT_S = 30.0  # default for every call
@@ -76,7 +70,7 @@ STAT_REUSE_S = 10.0  # how long `put` may reuse the last `stat` for its early ch
 __all__ = ["DfsClient", "FileChecksum"]
 
 
-class DfsClient(LockCalls):
+class DfsClient(NamespaceCalls):
     """A client of one cluster. Thread-safe. Use it as a context manager or call `close`.
 
     A forked child must create its own client. Relative paths are resolved from `/`. Errors are from `dfs.errors`.
@@ -124,7 +118,7 @@ class DfsClient(LockCalls):
         self._last_stat: tuple[str, Kind | None, float] = "", None, 0.0  # path, kind and time of the last `stat`
         self._known_directory = ""  # the last parent directory that `open` found to exist
         writer, reserve = ChunkWriter(self._pool, health, timeout_s), ChunkReserve(masters, health)
-        self._upload = Upload(masters, self._calls, timeout_s, writer, reserve, parallel)
+        self._upload = Upload(masters, self._calls, timeout_s, writer, reserve, parallel, not access.old_clients)
         stale_ms = self._stale_ms = math.ceil(stale_s * 1000)
         self._download = Download(masters, self._pool, self._reader, timeout_s, parallel, stale_ms)
 
@@ -181,7 +175,7 @@ class DfsClient(LockCalls):
         """Counters of this client's local, remote and hedged reads."""
         return self._reader.counts
 
-    # --- metadata reads -----------------------------------------------------------------------------
+    # --- metadata -----------------------------------------------------------------------------------
 
     def stat(self, path: AnyPath) -> FileStatus:
         """Return the status of a file or directory, following symbolic links; raise `NotFound` if it is missing."""
@@ -193,151 +187,6 @@ class DfsClient(LockCalls):
             raise
         self._last_stat = path, reply.status.kind, time.monotonic()
         return told(self._download.status(path) if reply.is_open else reply.status, path)
-
-    def exists(self, path: AnyPath) -> bool:
-        """Return whether `path` exists, following symbolic links."""
-        try:
-            self.stat(path)
-        except (NotFound, NotADirectory, LinkLoop):
-            return False
-        return True
-
-    def list(self, path: AnyPath, *, after: str = "", limit: int | None = None) -> Iterator[FileStatus]:
-        """Yield the entries of a directory, sorted by name. The `path` of each entry is its name only.
-
-        The listing starts after the name `after` and has at most `limit` entries. It is fetched in pages, so it is not
-        atomic.
-        """
-        path, left = paths.normalise(path), math.inf if limit is None else limit
-        while left > 0:
-            count = int(min(left, m.LIST_LIMIT_MAX))
-            reply = self._look(m.ListDirectory(path, after, count, self._stale_ms), m.ListDirectoryReply)
-            entries = reply.entries
-            if entries and not entries[0].mode:  # a master reports attributes for all entries or for none
-                entries = tuple(told(entry, entry.path) for entry in entries)
-            yield from entries
-            if not reply.has_more or not entries:
-                return
-            left, after = left - len(entries), entries[-1].path
-
-    def walk(self, path: AnyPath) -> Iterator[tuple[str, FileStatus]]:
-        """Yield (full path, status) for everything below a directory, excluding the directory itself.
-
-        The order is depth first and sorted by name, with each directory before its contents. Entries deleted during the
-        walk may be omitted. If `path` is a file, yield only that file.
-        """
-        root, after, has_more = self.stat(path), "", True
-        if root.kind is Kind.FILE:
-            yield root.path, root
-            return
-        while has_more:
-            try:
-                page = self._look(m.ListTree(root.path, after, m.LIST_LIMIT_MAX, self._stale_ms), m.ListDirectoryReply)
-            except (NotFound, NotADirectory):
-                if not after:
-                    raise
-                return
-            except Unsupported:  # the master is too old for ListTree
-                yield from self._walk_by_directory(root.path)
-                return
-            for entry in page.entries:
-                full = paths.join(root.path, entry.path)
-                yield full, msgspec.structs.replace(entry, path=full)
-            after, has_more = page.entries[-1].path if page.entries else "", page.has_more
-
-    def list_directories(self, path: AnyPath, start: str = "") -> m.ListDirectoriesReply:
-        """Return one page of a recursive listing of `path`, in the compact columnar form that `dfs sync` uses.
-
-        `start` is the relative path at which the page begins; pass the `next` field of the previous page. Raise
-        `Unsupported` if the masters are too old for this request.
-        """
-        message = m.ListDirectories(paths.normalise(path), start, self._stale_ms)
-        return self._look(message, m.ListDirectoriesReply)
-
-    def _walk_by_directory(self, root: str) -> Iterator[tuple[str, FileStatus]]:
-        stack = [(root, self.list(root))]
-        while stack:
-            directory, entries = stack[-1]
-            try:
-                entry = next(entries, None)
-            except (NotFound, NotADirectory):
-                if len(stack) == 1:
-                    raise
-                entry = None
-            if entry is None:
-                stack.pop()
-                continue
-            full = paths.join(directory, entry.path)
-            yield full, msgspec.structs.replace(entry, path=full)
-            if entry.kind is Kind.DIRECTORY:
-                stack.append((full, self.list(full)))
-
-    # --- namespace changes ----------------------------------------------------------------------------
-
-    def make_directory(
-        self, path: AnyPath, *, parents: bool = False, attributes: NewAttributes | None = None
-    ) -> FileStatus:
-        """Create a directory. With `parents`, also create missing parents and accept an existing directory."""
-        path, new = paths.normalise(path), self._new_attributes(attributes)
-        try:
-            return self._change(lambda call: m.MakeDirectory(call, path, parents, new), m.StatReply).status
-        except AlreadyExists:
-            with contextlib.suppress(DfsError):
-                if parents and (status := self.stat(path)).kind is Kind.DIRECTORY:  # a symbolic link to a directory
-                    return status
-            raise
-
-    def remove_directory(self, path: AnyPath) -> None:
-        """Remove an empty directory."""
-        path = paths.normalise(path)
-        self._change(lambda call: m.RemoveDirectory(call, path), m.Done)
-
-    def delete(
-        self, path: AnyPath, *, recursive: bool = False, skip_trash: bool = False, version: int = 0
-    ) -> m.DeleteReply:
-        """Move a file, or with `recursive` a directory tree, to the trash. `skip_trash` deletes it permanently.
-
-        A nonzero `version` is a precondition: raise `Conflict` if the file has a different version.
-        """
-        path = paths.normalise(path)
-        self._require_condition(version)
-        return self._change(lambda call: m.Delete(call, path, recursive, skip_trash, 0, version), m.DeleteReply)
-
-    def rename(
-        self,
-        source: AnyPath,
-        target: AnyPath,
-        *,
-        overwrite: bool = False,
-        version: int = 0,
-        target_version: int = 0,
-    ) -> FileStatus:
-        """Rename `source` to the full path `target` atomically.
-
-        With `overwrite`, a file replaces an existing file, and a directory replaces an empty directory. Nonzero
-        `version` and `target_version` are preconditions on the source and on the replaced file: raise `Conflict` if
-        either differs.
-        """
-        source, target = paths.normalise(source), paths.normalise(target)
-        self._require_condition(version, target_version)
-        return self._change(
-            lambda call: m.Rename(call, source, target, overwrite, 0, version, target_version), m.StatReply
-        ).status
-
-    def _require_condition(self, *versions: int) -> None:
-        """Raise `Unsupported` if a version precondition is given at a feature level that would ignore it."""
-        if any(versions):
-            self._require_attributes()
-
-    def copy(self, source: AnyPath, target: AnyPath, *, recursive: bool = False, overwrite: bool = False) -> FileStatus:
-        """Copy a file, or with `recursive` a directory tree. No data is transferred: the copy shares the chunks."""
-        source, target = paths.normalise(source), paths.normalise(target)
-        return self._change(lambda call: m.Copy(call, source, target, recursive, overwrite), m.StatReply).status
-
-    def touch(self, path: AnyPath, *, mtime_ms: int = 0, no_create: bool = False) -> FileStatus:
-        """Set the modification time (0: the current time). Create a missing file unless `no_create` is set."""
-        path, new = paths.normalise(path), creator()
-        return self._change(lambda call: m.Touch(call, path, mtime_ms, no_create, new), m.StatReply).status
 
     def set_replication(self, path: AnyPath, replication: int, *, recursive: bool = False) -> int:
         """Set the replication of a file, or with `recursive` of all files in a tree; return the number of files."""
@@ -360,6 +209,7 @@ class DfsClient(LockCalls):
         attributes: NewAttributes | None = None,
         version: int = 0,
         progress: Callable[[int], None] | None = None,
+        sparse: bool = True,
     ) -> FileStatus:
         """Store a local file, bytes or a binary stream as `path`, atomically: readers never see a partial file.
 
@@ -368,7 +218,9 @@ class DfsClient(LockCalls):
         changes while it is read. A stream is read once, from its current position to its end.
 
         `parents` creates missing parent directories. `progress` is called with byte counts that sum to the file size; a
-        count is negative if the upload restarts.
+        count is negative if the upload restarts. The holes of a local file stay holes unless `sparse` is false.
+
+        If `path` has other hard links, they keep the old content; with `version`, the file is updated under all names.
         """
         _check_replication(replication or 0)
         self._require_condition(version)
@@ -379,7 +231,9 @@ class DfsClient(LockCalls):
         is_looked_up = is_fresh and (kind is None or (overwrite and kind is Kind.FILE))
         new = self._new_attributes(attributes)
         commit = m.CommitFile(NO_CALL, path, (), (), replication, overwrite, parents, mtime_ms, new, version)
-        return self._upload.store(opened(source), commit, replication, progress, is_looked_up=is_looked_up)
+        return self._upload.store(
+            opened(source), commit, replication, progress, is_looked_up=is_looked_up, sparse=sparse
+        )
 
     def append(
         self, source: Source, path: AnyPath, *, create: bool = True, progress: Callable[[int], None] | None = None
@@ -751,32 +605,6 @@ class DfsClient(LockCalls):
         path = paths.normalise(path)
         return Repacking(self._reader, self._upload).run(path, lambda: self.locate_many(path))
 
-    # --- trash --------------------------------------------------------------------------------------------
-
-    def undelete(self, path: AnyPath, *, trash_id: int = 0) -> FileStatus:
-        """Restore the entry deleted from `path`, by default the newest; raise `NotFound` or `AlreadyExists`."""
-        path = paths.normalise(path)
-        return self._change(lambda call: m.Undelete(call, path, trash_id), m.StatReply).status
-
-    def list_trash(self) -> Iterator[TrashEntry]:
-        """Yield the trash entries, oldest first."""
-        after = 0
-        while True:
-            reply = self._ask(m.ListTrash(after), m.ListTrashReply)
-            yield from reply.entries
-            if not reply.has_more or not reply.entries:
-                return
-            after = reply.entries[-1].trash_id
-
-    def empty_trash(self, trash_id: int = 0) -> m.EmptyTrashReply:
-        """Permanently delete one trash entry, or all if `trash_id` is 0; return their count and total size."""
-        count = size = 0
-        while True:
-            reply = self._change(lambda call: m.EmptyTrash(call, trash_id), m.EmptyTrashReply)
-            count, size = count + reply.entry_count, size + reply.size
-            if not reply.has_more or not reply.entry_count:
-                return m.EmptyTrashReply(count, size, reply.has_more)
-
     # --- the cluster ----------------------------------------------------------------------------------------
 
     def cluster_status(self) -> m.GetClusterStatusReply:
@@ -807,13 +635,6 @@ class DfsClient(LockCalls):
     def inspection(self) -> Inspection:
         """The health checks of files, replicas and nodes."""
         return Inspection(self._masters, self._calls, self._timeout_s, self._pool)
-
-    # --- internal ---------------------------------------------------------------------------------------------
-
-    def _look(self, message: m.Message, reply: type[T]) -> T:
-        """Send a read request to the leader, or to any master if this client allows stale reads."""
-        ask = self._masters.call_any if self._stale_ms else self._masters.call
-        return ask(message, reply, Deadline.after(self._timeout_s))
 
 
 def _check_replication(replication: int, *, least: int = 0) -> None:

@@ -1,4 +1,4 @@
-"""Symbolic link checks shared by the front ends."""
+"""Link checks shared by the front ends."""
 
 from __future__ import annotations
 
@@ -9,9 +9,12 @@ from dfs.errors import LinkLoop, NotADirectory, NotFound
 
 
 def leads_to(client: DfsClient, path: str, target: str) -> bool:
-    """Return whether `path`, after following symbolic links, is the same inode as the entry `target`."""
+    """Return whether `path`, after following symbolic links, is the entry `target`, not just a hard link to it."""
     with contextlib.suppress(NotFound, NotADirectory, LinkLoop):
-        return client.stat(path).inode == client.lstat(target).inode
+        reached, entry = client.stat(path), client.lstat(target)
+        if reached.inode != entry.inode or entry.link_count <= 1:
+            return reached.inode == entry.inode
+        return client._resolved(path) == client._resolved(target)
     return False
 
 
@@ -22,4 +25,12 @@ def is_link_to(client: DfsClient, path: str, target: str) -> bool:
     """
     with contextlib.suppress(NotFound, NotADirectory, LinkLoop):
         return bool(client.lstat(path).link) and leads_to(client, path, target)
+    return False
+
+
+def are_hard_links(client: DfsClient, path: str, other: str) -> bool:
+    """Return whether two entries are names of one file that has several, so that a rename would do nothing."""
+    with contextlib.suppress(NotFound, NotADirectory, LinkLoop):
+        status = client.lstat(path)
+        return status.link_count > 1 and status.inode == client.lstat(other).inode
     return False

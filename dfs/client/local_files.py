@@ -31,6 +31,7 @@ _NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK
 _REPLACE_TRIES_MAX: Final = 100  # retries when several processes replace the same file concurrently
 _SYMLINKS_MAX: Final = 40  # as in the kernel's path resolution
 _DESCRIPTOR_DIRECTORY: Final = re.compile(r"/dev/fd|/proc/(\d+)(?:/task/\d+)?/fd")  # macOS, Linux
+_STAT_BLOCK_SIZE: Final = 512  # the unit of st_blocks
 PUBLIC_MODE: Final = 0o666  # before the umask is applied
 PIECE_SIZE = 1024 * 1024  # bytes read, sent and written at a time (a multiple of the block size)
 FIRST_READ_SIZE = 64 * 1024  # initial buffer size for a stream, in bytes; doubles as data arrives
@@ -126,6 +127,30 @@ class SourceFile:
             if not count:
                 raise self._changed()
             got += count
+
+    @property
+    def fraction(self) -> float:
+        """The share of the whole file that this source covers."""
+        return self.size / max(1, self.size, self._before.st_size)
+
+    def holes(self) -> Iterator[range]:
+        """Yield the holes in order. If the file system cannot report them, the rest of the file counts as data."""
+        if not hasattr(os, "SEEK_HOLE") or self._before.st_blocks * _STAT_BLOCK_SIZE >= self._before.st_size:
+            return
+        file, position = _opened(self._file, self.path), self._start
+        end = min(self._start + self.size, self._before.st_size)
+        with contextlib.suppress(OSError):
+            while position < end and (start := os.lseek(file.fd, position, os.SEEK_HOLE)) < end:
+                try:
+                    stop = min(end, os.lseek(file.fd, start, os.SEEK_DATA))
+                except OSError as error:
+                    if error.errno != errno.ENXIO:  # ENXIO: the file ends in this hole
+                        raise
+                    stop = end
+                if not position <= start < stop:  # the file is being written, or the file system ignores `whence`
+                    return
+                yield range(start - self._start, stop - self._start)
+                position = stop
 
     def check_unchanged(self) -> None:
         """Raise `Conflict` if the size or modification time has changed since the file was opened."""

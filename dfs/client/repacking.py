@@ -10,16 +10,18 @@ Each commit is conditional on the version that was read, so a concurrent writer 
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
+
+from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client.packs import PACK_SIZE, PACKED_FILE_SIZE_MAX
 from dfs.client.parallel import Cancellation
 from dfs.client.read.chunks import ReplicaReader
-from dfs.client.read.download import Download
+from dfs.client.read.download import Download, is_hole
 from dfs.client.unpacking import UnpackItem, is_packable, plan_runs, read_run
 from dfs.client.write.upload import NO_CALL, Upload
 from dfs.errors import Conflict
@@ -31,6 +33,7 @@ LIVE_SHARE_MIN: Final = 0.5  # repack below this live fraction, so that a byte m
 WASTE_MIN: Final = 64 * 1024  # dead bytes in a chunk; less is not worth a commit
 MERGE_AT_COUNT: Final = 1024  # a write that leaves a file with more extents than this triggers a merge
 MERGE_AT_SIZE: Final = 1024 * 1024  # but only if the average extent is smaller than this many bytes
+KEPT_HOLE_SIZE_MIN: Final = 2 * MERGE_AT_SIZE  # merging fills smaller holes; larger ones cannot make a file fragmented
 
 
 @dataclass(slots=True)
@@ -73,10 +76,24 @@ def plan_repack(usage: Mapping[ChunkHandle, Usage]) -> set[ChunkHandle]:
     }
 
 
+def _one_name_per_file(pages: Iterable[m.LocateManyReply]) -> Iterator[m.LocateManyReply]:
+    """Drop all but the first hard link of each file, because moving one name moves them all."""
+    seen: set[int] = set()
+    for page in pages:
+        files = []
+        for file in page.files:
+            if file.link_count > 1:
+                if file.inode in seen:
+                    continue
+                seen.add(file.inode)
+            files.append(file)
+        yield replace(page, files=tuple(files))
+
+
 def count_usage(pages: Iterable[m.LocateManyReply]) -> dict[ChunkHandle, Usage]:
     """Total the live bytes of each chunk over all pages."""
     usage: dict[ChunkHandle, Usage] = {}
-    for page in pages:
+    for page in _one_name_per_file(pages):
         known = [usage.setdefault(chunk.handle, Usage(chunk.length)) for chunk in page.chunks]
         for file in page.files:
             is_movable = is_packable(file)
@@ -100,7 +117,7 @@ class Repacking:
         """Repack the tree at `root`. Each call of `pages` starts a new walk of it."""
         wanted = plan_repack(count_usage(pages()))
         if wanted:
-            for page in pages():
+            for page in _one_name_per_file(pages()):
                 self._move_page(root, page, wanted)
             for replication, pack in self._packs.items():
                 self._commit(replication, pack)
@@ -156,15 +173,15 @@ def is_fragmented(status: FileStatus) -> bool:
     return status.extent_count > MERGE_AT_COUNT and status.size < status.extent_count * MERGE_AT_SIZE
 
 
-def plan_merges(lengths: Iterable[int], chunk_size: int) -> list[Merge]:
-    """Group adjacent extents of at most half a chunk into runs of at most one chunk.
+def plan_merges(lengths: Iterable[int], chunk_size: int, kept: Container[int] = ()) -> list[Merge]:
+    """Group adjacent extents of at most half a chunk into runs of at most one chunk, except for the indexes in `kept`.
 
     Larger extents are never rewritten, so each byte of a file with n extents moves O(log n) times in total.
     """
     merges: list[Merge] = []
     start = size = count = offset = 0
-    for length in (*lengths, chunk_size):  # the sentinel ends the last run
-        is_small = length <= chunk_size // 2
+    for index, length in enumerate((*lengths, chunk_size)):  # the sentinel ends the last run
+        is_small = length <= chunk_size // 2 and index not in kept
         if not is_small or size + length > chunk_size:
             if count > 1:
                 merges.append(Merge(start, size, count))
@@ -185,7 +202,8 @@ def merge_extents(download: Download, upload: Upload, path: str, chunk_size: int
     status, extents = download.extents(path)
     if version not in (0, status.version):
         raise Conflict(f"{path!r} changed before its extents were merged; retry the operation")
-    for merge in plan_merges((extent.length for extent in extents), chunk_size):
+    holes = {index for index, extent in enumerate(extents) if is_hole(extent) and extent.length >= KEPT_HOLE_SIZE_MIN}
+    for merge in plan_merges((extent.length for extent in extents), chunk_size, holes):
         content = io.BytesIO()
         read = download.get(path, content, offset=merge.offset, length=merge.length)
         if read.version != status.version:

@@ -152,20 +152,20 @@ def _compare_entries(
         found.created[right.inode, new_path] = right
     elif left.kind is Kind.DIRECTORY:
         pairs.append((old_path, new_path))
-    else:
-        before = left.inode, left.version, left.replication, left.mtime_ms
-        if before != (right.inode, right.version, right.replication, right.mtime_ms):
-            found.changes.append(Change(ChangeKind.MODIFIED, new_path, Kind.FILE))
+    elif (left.version, left.replication, left.mtime_ns) != (right.version, right.replication, right.mtime_ns):
+        # A version is unique in the cluster. Unlike the inode number, it survives a restore.
+        found.changes.append(Change(ChangeKind.MODIFIED, new_path, Kind.FILE))
 
 
 def _match_renames(found: _Found, pairs: list[tuple[str, str]]) -> None:
     """Turn pairs of a deletion and a creation of the same inode into renames, and compare the two."""
-    by_inode: dict[int, str] = dict(key for key in found.deleted)
-    for inode, new_path in list(found.created):
-        old_path = by_inode.get(inode)
-        if old_path is None or found.deleted[inode, old_path].kind is not found.created[inode, new_path].kind:
+    old_paths: dict[tuple[int, Kind], list[str]] = {}  # several for a file with hard links
+    for (inode, path), status in reversed(found.deleted.items()):
+        old_paths.setdefault((inode, status.kind), []).append(path)
+    for (inode, new_path), status in list(found.created.items()):
+        if not (candidates := old_paths.get((inode, status.kind))):
             continue
-        del by_inode[inode]
+        old_path = candidates.pop()
         left, right = found.deleted.pop((inode, old_path)), found.created.pop((inode, new_path))
         found.changes.append(Change(ChangeKind.RENAMED, new_path, right.kind, old_path))
         _compare_entries(old_path, new_path, left, right, found, pairs)

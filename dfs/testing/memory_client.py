@@ -19,6 +19,7 @@ import msgspec
 
 from dfs import checksum, paths
 from dfs.client import FileChecksum
+from dfs.client.attributes import kept_time_us
 from dfs.errors import (
     AlreadyExists,
     Conflict,
@@ -112,6 +113,7 @@ class MemoryClient(MemoryPacking):
         self.calls: list[str] = []
         self.inspection = MemoryInspection(self._files, self._servers, self._check)
         self._trash: list[_Trashed] = []
+        self._linked: set[int] = set()  # inodes that have had hard links; all names of a file share one `Node`
         self._now_ms = START_MS
         self._last_inode = 1
         self._last_trash_id = 0
@@ -197,7 +199,7 @@ class MemoryClient(MemoryPacking):
             status = self._status(path, node)
             files = status.file_count if status.kind is Kind.DIRECTORY else 1
             removed = {key: self.nodes.pop(key) for key in self._below(path)}
-            if skip_trash:
+            if skip_trash or (status.link_count > 1 and any(other is node for other in self.nodes.values())):
                 return DeleteReply(status.kind, files, status.size, 0, 0)
             self._last_trash_id += 1
             now_ms = self._tick()
@@ -220,6 +222,20 @@ class MemoryClient(MemoryPacking):
             self._transplant("copy", source, target, overwrite=overwrite, keeps_source=True)
             return self._status(target, self.nodes[target])
 
+    def link(self, src: str, dst: str, *, follow_symlinks: bool = True, overwrite: bool = False) -> FileStatus:  # noqa: ARG002 - symbolic links are not supported
+        source, target = paths.normalise(src), paths.normalise(dst)
+        with self._lock:
+            node = self._node("link", source)
+            self._check("link", target)
+            if node.content is None:
+                raise IsADirectory(f"{source!r} is a directory; only files can have hard links")
+            self._check_parent(target)
+            if target in self.nodes and (not overwrite or self.nodes[target].content is None):
+                raise AlreadyExists(f"{target!r} already exists")
+            self.nodes[target] = node
+            self._linked.add(node.inode)
+            return self._status(target, node)
+
     def touch(self, path: str, *, mtime_ms: int = 0, no_create: bool = False) -> FileStatus:
         path = paths.normalise(path)
         with self._lock:
@@ -231,6 +247,10 @@ class MemoryClient(MemoryPacking):
                 self._add(path, b"")
             self.nodes[path].mtime_ms = mtime_ms or self._tick()
             return self._status(path, self.nodes[path])
+
+    def utime(self, path: str, *, ns: tuple[int, int]) -> None:
+        """Set the modification time, in milliseconds."""
+        self.touch(path, mtime_ms=max(1, kept_time_us(ns[1]) // 1000), no_create=True)
 
     def set_replication(self, path: str, replication: int, *, recursive: bool = False) -> int:
         path = paths.normalise(path)
@@ -255,6 +275,7 @@ class MemoryClient(MemoryPacking):
         mtime_ms: int = 0,
         attributes: NewAttributes | None = None,  # noqa: ARG002 - attributes are not stored
         progress: Callable[[int], None] | None = None,
+        sparse: bool = True,  # noqa: ARG002 - holes are stored as zeros
     ) -> FileStatus:
         path = paths.normalise(path)
         data = _read_all(source, progress)
@@ -458,11 +479,14 @@ class MemoryClient(MemoryPacking):
         if target in self.nodes:
             if self.nodes[target].content is None or self.nodes[source].content is None or not overwrite:
                 raise AlreadyExists(f"{target!r} already exists")
+            if self.nodes[target] is self.nodes[source] and not keeps_source:
+                return
             self.delete(target)
         for key in self._below(source):
-            self.nodes[target + key[len(source) :]] = replace(self.nodes[key])
-            if not keeps_source:
-                del self.nodes[key]
+            if keeps_source:
+                self._last_inode += 1
+            node = replace(self.nodes[key], inode=self._last_inode) if keeps_source else self.nodes.pop(key)
+            self.nodes[target + key[len(source) :]] = node
 
     def _below(self, path: str) -> builtins.list[str]:
         prefix = "/" if path == "/" else path + "/"
@@ -473,9 +497,14 @@ class MemoryClient(MemoryPacking):
             size = len(node.content)
             extents = 1 if size else 0
             stored = size * node.replication
-            return FileStatus(
+            status = FileStatus(
                 path, Kind.FILE, size, stored, node.mtime_ms, node.inode, node.version, node.replication, extents
             )
+            if node.inode not in self._linked:
+                return status
+            tables = [self.nodes, *(item.nodes for item in self._trash)]
+            link_count = sum(other is node for table in tables for other in table.values())
+            return msgspec.structs.replace(status, link_count=link_count)
         below = [self.nodes[key] for key in self._below(path) if key != path]
         files = [child for child in below if child.content is not None]
         size = sum(len(child.content or b"") for child in files)

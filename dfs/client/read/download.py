@@ -326,7 +326,8 @@ class Download:
 
     def _fill(self, version: _Version, file: NewFile, start: int, end: int, meter: Meter) -> None:
         cancellation = Cancellation()
-        file.reserve(end - start, has_holes=any(map(_is_hole, version.first.extents)))
+        has_holes = version.status.hole_size > 0 or any(map(is_hole, version.first.extents))  # old masters report 0
+        file.reserve(end - start, has_holes=has_holes)
 
         def write(data: memoryview, offset: int) -> None:
             file.write(data, offset - start)
@@ -336,7 +337,7 @@ class Download:
             if isinstance(task, range):
                 write(memoryview(self._tail_bytes(version, task)), task.start)
                 return len(task)
-            if _is_hole(task.extent):
+            if is_hole(task.extent):
                 meter.advance(task.length)  # the range is already zero in the new file and stays sparse
             else:
                 self._read(version, task, InPieces(task, write), cancellation)
@@ -424,7 +425,7 @@ def _write_stream(target: BinaryIO, piece: memoryview) -> None:
         raise local_error(error, "write", getattr(target, "name", "stream")) from None
 
 
-def _is_hole(extent: LocatedExtent) -> bool:
+def is_hole(extent: LocatedExtent) -> bool:
     return not any(extent.handle)
 
 

@@ -159,11 +159,14 @@ class ClusterAccess:
     """The parameters for connecting to a cluster: its name, its masters and the path of its secret file.
 
     `masters` lists the client addresses (host:port) of some or all masters; one reachable master is enough.
+    `old_clients` is the setting of that name in cluster.ini. With it, uploads store holes as zeros, because format 1
+    clients cannot read sparse files.
     """
 
     cluster: str
     masters: tuple[str, ...]
     secret_file: Path
+    old_clients: bool = False
 
     def __post_init__(self) -> None:
         if not self.masters:
@@ -174,7 +177,8 @@ class ClusterAccess:
     @classmethod
     def from_config(cls, config: ClusterConfig) -> ClusterAccess:
         """Return the access parameters from a parsed cluster.ini."""
-        return cls(config.name, tuple(master.address for master in config.masters), config.secret_file)
+        addresses = tuple(master.address for master in config.masters)
+        return cls(config.name, addresses, config.secret_file, config.old_clients)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -516,8 +516,16 @@ class Calls:
 class Caller:
     """Base class for APIs that call the leader, with a timeout of `timeout_s` for each call."""
 
+    _known_level = 0  # the highest feature level that the cluster has reported; it never decreases
+
     def __init__(self, masters: Masters, calls: Calls, timeout_s: float) -> None:
         self._masters, self._calls, self._timeout_s = masters, calls, timeout_s
+
+    def _has_feature_level(self, level: int) -> bool:
+        """Return whether the cluster has reached a feature level. Only a positive result is cached."""
+        if self._known_level < level:
+            self._known_level = self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).level
+        return self._known_level >= level
 
     def _ask(self, message: m.Message, reply: type[T]) -> T:
         return self._masters.call(message, reply, Deadline.after(self._timeout_s))

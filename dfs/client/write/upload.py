@@ -24,12 +24,14 @@ from dfs.client.plan import backoff_s, split_source
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.client.write.allocation import Allocator, ChunkReserve
 from dfs.client.write.chunks import ChunkNotWritten, ChunkSource, ChunkWriter, sync_s
+from dfs.client.write.sparse import FileData, extents_around, select_holes
 from dfs.clock import draw
+from dfs.feature_level import LEVEL_HOLES
 from dfs.formatting import shell_quote
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.net.parts import CallId, FileStatus, Kind, NewChunk, NewExtent, PackedFile
+from dfs.net.parts import CallId, FileStatus, Kind, NewChunk, PackedFile
 
 T = TypeVar("T", bound=m.Message)
 Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # the mutations that add stored chunks to a file
@@ -70,10 +72,13 @@ class Upload(Caller):
         writer: ChunkWriter,
         reserve: ChunkReserve,
         parallel: int,
+        may_store_holes: bool = True,
     ) -> None:
+        """`may_store_holes` is false if the cluster serves format 1 clients, which cannot read sparse files."""
         super().__init__(masters, calls, timeout_s)
         self._writer = writer
         self._reserve = reserve
+        self._may_store_holes = may_store_holes
         self._parallel = min(2, parallel)  # concurrent chunks; each already involves several servers
 
     def store(
@@ -84,11 +89,12 @@ class Upload(Caller):
         progress: Callable[[int], None] | None = None,
         *,
         is_looked_up: bool = False,
+        sparse: bool = True,
     ) -> FileStatus:
         """Store a source in new chunks and commit them, using `commit` as the template of the request.
 
         If the upload expires, a regular file is uploaded once more. `is_looked_up` means that a recent `stat` found the
-        path free or replaceable.
+        path free or replaceable. With `sparse`, the holes of a local file are committed as holes.
         """
         meter = Meter(progress)
         # Fast path for inline files.
@@ -104,8 +110,8 @@ class Upload(Caller):
         for is_last in (False, True):
             try:
                 with self._allocator(replication) as allocator:
-                    chunks = self._chunks(source, commit.path, allocator, check, meter)
-                    return self.finish(commit, chunks)
+                    chunks, holes = self._chunks(source, commit.path, allocator, check, meter, sparse=sparse)
+                    return self.finish(commit, chunks, holes)
             except errors.Conflict as error:  # the client was suspended or partitioned for minutes
                 if is_last or GIVEN_UP not in error.details or not isinstance(source, Path) or not source.is_file():
                     raise
@@ -120,9 +126,9 @@ class Upload(Caller):
         self._check(commit, size, replication, is_looked_up=False)
         return Allocator(self._reserve, replication, self._timeout_s)
 
-    def finish(self, commit: Commit, chunks: tuple[NewChunk, ...]) -> FileStatus:
-        """Commit stored chunks, using `commit` as the template of the request."""
-        extents = tuple(NewExtent(index, 0, chunk.length) for index, chunk in enumerate(chunks))
+    def finish(self, commit: Commit, chunks: tuple[NewChunk, ...], holes: Sequence[range] = ()) -> FileStatus:
+        """Commit stored chunks with `holes` between their data, using `commit` as the template of the request."""
+        extents = extents_around(holes, [chunk.length for chunk in chunks])
         return self._commit(replace(commit, extents=extents), chunks, m.StatReply).status
 
     def store_files(
@@ -215,10 +221,18 @@ class Upload(Caller):
     # --- the chunks ---------------------------------------------------------------------------------------
 
     def _chunks(
-        self, source: Path | BinaryIO, path: str, allocator: Allocator, check: Callable[[int], None], meter: Meter
-    ) -> tuple[NewChunk, ...]:
-        """Store all bytes of a source in new chunks; return them in order."""
+        self,
+        source: Path | BinaryIO,
+        path: str,
+        allocator: Allocator,
+        check: Callable[[int], None],
+        meter: Meter,
+        *,
+        sparse: bool,
+    ) -> tuple[tuple[NewChunk, ...], list[range]]:
+        """Store the data of a source in new chunks; return them in order, and the holes that were skipped."""
         cancellation = Cancellation()
+        holes: list[range] = []
 
         def store(part: _Part) -> NewChunk:
             return self.store_part(part, path, allocator, meter.part(), cancellation)
@@ -227,14 +241,25 @@ class Upload(Caller):
             if isinstance(opened, SourceFile):
                 if opened.size > CHECK_FIRST_SIZE:
                     check(opened.size)
-                parts, window = _file_parts(opened, allocator, path), 2 * self._parallel
+                holes = self._holes(opened, allocator) if sparse else []
+                meter.advance(sum(map(len, holes)))
+                data = FileData(opened, holes) if holes else opened
+                parts, window = _file_parts(data, allocator, path), 2 * self._parallel
             else:  # a stream's chunks are buffered in memory, so do not read ahead
                 parts, window = _stream_parts(opened, allocator, path, check), self._parallel
             chunks = tuple(in_order(store, parts, cancellation, workers=self._parallel, window=window))
             if isinstance(opened, SourceFile):
                 opened.check_unchanged()
         allocator.check_commit_time()
-        return chunks
+        return chunks, holes
+
+    def _holes(self, file: SourceFile, allocator: Allocator) -> list[range]:
+        """Return the holes to preserve: none if the cluster cannot store them, and no more than a commit can take."""
+        holes = select_holes(file.holes(), file.fraction) if self._may_store_holes else []
+        if not holes or not self._has_feature_level(LEVEL_HOLES):
+            return []
+        chunk_count = (file.size - sum(map(len, holes))) // allocator.chunk_size() + 1
+        return holes if chunk_count + 2 * len(holes) <= m.COMMIT_CHUNKS_MAX else []
 
     def store_part(
         self,
@@ -324,8 +349,10 @@ class Upload(Caller):
         """
         if growth <= 0:
             return
+        is_bare_inode = path.startswith(paths.INODE_MARK) and not paths.split_inode(path)[1]
+        scope = path if is_bare_inode else paths.parent(path)
         try:
-            reply = self._ask(m.ListQuotas(paths.parent(path), "", is_effective=True), m.ListQuotasReply)
+            reply = self._ask(m.ListQuotas(scope, "", is_effective=True), m.ListQuotasReply)
         except errors.NotFound:
             if parents:
                 return
@@ -363,7 +390,7 @@ def _inline_chunk(content: bytes) -> NewChunk:
     return NewChunk(ChunkHandle(b""), len(content), crc32c(content), (), content)
 
 
-def _file_parts(file: SourceFile, allocator: Allocator, path: str) -> Iterator[_Part]:
+def _file_parts(file: SourceFile | FileData, allocator: Allocator, path: str) -> Iterator[_Part]:
     if not file.size:
         return
     chunk_size = allocator.chunk_size()

@@ -1,0 +1,232 @@
+"""The namespace methods of `DfsClient`: listings, directories, renames, hard links and the trash."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator
+from typing import TypeVar
+
+import msgspec
+
+from dfs import paths
+from dfs.client.attributes import creator, told
+from dfs.client.locks import LockCalls
+from dfs.clock import Deadline
+from dfs.errors import AlreadyExists, DfsError, LinkLoop, NotADirectory, NotFound, Unsupported
+from dfs.feature_level import LEVEL_INODES
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus, Kind, NewAttributes, TrashEntry
+from dfs.paths import AnyPath
+
+T = TypeVar("T", bound=m.Message)
+
+
+class NamespaceCalls(LockCalls):
+    """The methods of `DfsClient` that need only the masters and transfer no file content."""
+
+    _stale_ms = 0  # the maximum age of the metadata that a read may return
+
+    # --- listings -----------------------------------------------------------------------------------
+
+    def exists(self, path: AnyPath) -> bool:
+        """Return whether `path` exists, following symbolic links."""
+        try:
+            self.stat(path)
+        except (NotFound, NotADirectory, LinkLoop):
+            return False
+        return True
+
+    def list(self, path: AnyPath, *, after: str = "", limit: int | None = None) -> Iterator[FileStatus]:
+        """Yield the entries of a directory, sorted by name. The `path` of each entry is its name only.
+
+        The listing starts after the name `after` and has at most `limit` entries. It is fetched in pages, so it is not
+        atomic.
+        """
+        path, left = paths.normalise(path), math.inf if limit is None else limit
+        while left > 0:
+            count = int(min(left, m.LIST_LIMIT_MAX))
+            reply = self._look(m.ListDirectory(path, after, count, self._stale_ms), m.ListDirectoryReply)
+            entries = reply.entries
+            if entries and not entries[0].mode:  # a master reports attributes for all entries or for none
+                entries = tuple(told(entry, entry.path) for entry in entries)
+            yield from entries
+            if not reply.has_more or not entries:
+                return
+            left, after = left - len(entries), entries[-1].path
+
+    def walk(self, path: AnyPath) -> Iterator[tuple[str, FileStatus]]:
+        """Yield (full path, status) for everything below a directory, excluding the directory itself.
+
+        The order is depth first and sorted by name, with each directory before its contents. Entries deleted during the
+        walk may be omitted. If `path` is a file, yield only that file.
+        """
+        root, after, has_more = self.stat(path), "", True
+        if root.kind is Kind.FILE:
+            yield root.path, root
+            return
+        while has_more:
+            try:
+                page = self._look(m.ListTree(root.path, after, m.LIST_LIMIT_MAX, self._stale_ms), m.ListDirectoryReply)
+            except (NotFound, NotADirectory):
+                if not after:
+                    raise
+                return
+            except Unsupported:  # the master is too old for ListTree
+                yield from self._walk_by_directory(root.path)
+                return
+            for entry in page.entries:
+                full = paths.join(root.path, entry.path)
+                yield full, msgspec.structs.replace(entry, path=full)
+            after, has_more = page.entries[-1].path if page.entries else "", page.has_more
+
+    def list_directories(self, path: AnyPath, start: str = "") -> m.ListDirectoriesReply:
+        """Return one page of a recursive listing of `path`, in the compact columnar form that `dfs sync` uses.
+
+        `start` is the relative path at which the page begins; pass the `next` field of the previous page. Raise
+        `Unsupported` if the masters are too old for this request.
+        """
+        message = m.ListDirectories(paths.normalise(path), start, self._stale_ms)
+        return self._look(message, m.ListDirectoriesReply)
+
+    def _walk_by_directory(self, root: str) -> Iterator[tuple[str, FileStatus]]:
+        stack = [(root, self.list(root))]
+        while stack:
+            directory, entries = stack[-1]
+            try:
+                entry = next(entries, None)
+            except (NotFound, NotADirectory):
+                if len(stack) == 1:
+                    raise
+                entry = None
+            if entry is None:
+                stack.pop()
+                continue
+            full = paths.join(directory, entry.path)
+            yield full, msgspec.structs.replace(entry, path=full)
+            if entry.kind is Kind.DIRECTORY:
+                stack.append((full, self.list(full)))
+
+    # --- namespace changes ----------------------------------------------------------------------------
+
+    def make_directory(
+        self, path: AnyPath, *, parents: bool = False, attributes: NewAttributes | None = None
+    ) -> FileStatus:
+        """Create a directory. With `parents`, also create missing parents and accept an existing directory."""
+        path, new = paths.normalise(path), self._new_attributes(attributes)
+        try:
+            return self._change(lambda call: m.MakeDirectory(call, path, parents, new), m.StatReply).status
+        except AlreadyExists:
+            with contextlib.suppress(DfsError):
+                if parents and (status := self.stat(path)).kind is Kind.DIRECTORY:  # a symbolic link to a directory
+                    return status
+            raise
+
+    def remove_directory(self, path: AnyPath) -> None:
+        """Remove an empty directory."""
+        path = paths.normalise(path)
+        self._change(lambda call: m.RemoveDirectory(call, path), m.Done)
+
+    def delete(
+        self, path: AnyPath, *, recursive: bool = False, skip_trash: bool = False, version: int = 0
+    ) -> m.DeleteReply:
+        """Move a file, or with `recursive` a directory tree, to the trash. `skip_trash` deletes it permanently.
+
+        A name of a file that has other hard links is removed without going to the trash. A nonzero `version` is a
+        precondition: raise `Conflict` if the file has a different version.
+        """
+        path = paths.normalise(path)
+        self._require_condition(version)
+        return self._change(lambda call: m.Delete(call, path, recursive, skip_trash, 0, version), m.DeleteReply)
+
+    def rename(
+        self,
+        source: AnyPath,
+        target: AnyPath,
+        *,
+        overwrite: bool = False,
+        version: int = 0,
+        target_version: int = 0,
+    ) -> FileStatus:
+        """Rename `source` to the full path `target` atomically.
+
+        With `overwrite`, a file replaces an existing file, and a directory replaces an empty directory. Nonzero
+        `version` and `target_version` are preconditions on the source and on the replaced file: raise `Conflict` if
+        either differs. If both paths are hard links to one file, nothing changes, as with rename(2).
+        """
+        source, target = paths.normalise(source), paths.normalise(target)
+        self._require_condition(version, target_version)
+        return self._change(
+            lambda call: m.Rename(call, source, target, overwrite, 0, version, target_version), m.StatReply
+        ).status
+
+    def _require_condition(self, *versions: int) -> None:
+        """Raise `Unsupported` if a version precondition is given at a feature level that would ignore it."""
+        if any(versions):
+            self._require_attributes()
+
+    def link(self, src: AnyPath, dst: AnyPath, *, follow_symlinks: bool = True, overwrite: bool = False) -> FileStatus:
+        """Create `dst` as a hard link to the file `src`, as `os.link` does, and return its status.
+
+        With `overwrite`, an existing file `dst` is replaced atomically. Raise `LimitExceeded` beyond 1,000 links,
+        `ReadOnly` if `src` is in a snapshot, and `Unsupported` below feature level 3.
+        """
+        source, target = paths.normalise(src), paths.normalise(dst)
+        self._require_hard_links()
+        return self._change(
+            lambda call: m.Link(call, source, target, overwrite, not follow_symlinks), m.StatReply
+        ).status
+
+    def _require_hard_links(self) -> None:
+        if not self._has_feature_level(LEVEL_INODES):
+            raise Unsupported(
+                f"hard links require feature level {LEVEL_INODES}; upgrade all nodes, then run "
+                "`dfs admin finish-upgrade`"
+            )
+
+    def copy(self, source: AnyPath, target: AnyPath, *, recursive: bool = False, overwrite: bool = False) -> FileStatus:
+        """Copy a file, or with `recursive` a directory tree. No data is transferred: the copy shares the chunks."""
+        source, target = paths.normalise(source), paths.normalise(target)
+        return self._change(lambda call: m.Copy(call, source, target, recursive, overwrite), m.StatReply).status
+
+    def touch(self, path: AnyPath, *, mtime_ms: int = 0, no_create: bool = False) -> FileStatus:
+        """Set the modification time (0: the current time). Create a missing file unless `no_create` is set."""
+        path, new = paths.normalise(path), creator()
+        return self._change(lambda call: m.Touch(call, path, mtime_ms, no_create, new), m.StatReply).status
+
+    # --- trash --------------------------------------------------------------------------------------------
+
+    def undelete(self, path: AnyPath, *, trash_id: int = 0) -> FileStatus:
+        """Restore the entry deleted from `path`, by default the newest; raise `NotFound` or `AlreadyExists`."""
+        path = paths.normalise(path)
+        return self._change(lambda call: m.Undelete(call, path, trash_id), m.StatReply).status
+
+    def list_trash(self) -> Iterator[TrashEntry]:
+        """Yield the trash entries, oldest first."""
+        after = 0
+        while True:
+            reply = self._ask(m.ListTrash(after), m.ListTrashReply)
+            yield from reply.entries
+            if not reply.has_more or not reply.entries:
+                return
+            after = reply.entries[-1].trash_id
+
+    def empty_trash(self, trash_id: int = 0) -> m.EmptyTrashReply:
+        """Permanently delete one trash entry, or all if `trash_id` is 0; return their count and total size."""
+        count = size = 0
+        while True:
+            reply = self._change(lambda call: m.EmptyTrash(call, trash_id), m.EmptyTrashReply)
+            count, size = count + reply.entry_count, size + reply.size
+            if not reply.has_more or not reply.entry_count:
+                return m.EmptyTrashReply(count, size, reply.has_more)
+
+    # --- internal ---------------------------------------------------------------------------------------------
+
+    def _resolved(self, path: str) -> str:
+        """Return the path of an existing entry with all symbolic links resolved."""
+        return self._ask(m.Stat(paths.normalise(path)), m.StatReply).status.path
+
+    def _look(self, message: m.Message, reply: type[T]) -> T:
+        """Send a read request to the leader, or to any master if this client allows stale reads."""
+        ask = self._masters.call_any if self._stale_ms else self._masters.call
+        return ask(message, reply, Deadline.after(self._timeout_s))
