@@ -76,7 +76,7 @@ class Cli:
 
     def resolve(self, typed: str) -> str:
         """Return the absolute cluster path of an argument, resolved against the remote current directory."""
-        typed = without_address(typed)
+        typed = paths.from_local(without_address(typed))
         return paths.normalise(typed, "/" if typed.startswith("/") else self.settings.cwd)
 
     def wants_json(self, flag: bool) -> bool:

@@ -18,7 +18,7 @@ import click
 from dfs import paths
 from dfs.cli.context import Cli, without_address
 from dfs.cli.exit_codes import Failures, LocalError
-from dfs.cli.output import display
+from dfs.cli.output import display, is_plain
 from dfs.errors import DfsError, LimitExceeded, NotADirectory, NotFound
 
 if TYPE_CHECKING:
@@ -35,7 +35,10 @@ _MAGIC: Final = re.compile(r"[*?\[]")
 
 @dataclass(frozen=True, slots=True)
 class Operand:
-    """A path argument: `typed` as the user wrote it (used in output), and the absolute cluster `path`."""
+    """A path argument: `typed` as the user wrote it (used in output), and the absolute cluster `path`.
+
+    Both are in the cluster's form (`dfs.paths.decode_name`).
+    """
 
     typed: str
     path: str
@@ -57,8 +60,7 @@ def has_magic(typed: str) -> bool:
 
 def expand(cli: Cli, typed: str) -> list[Operand]:
     """Expand `typed` to sorted paths; raise `NotFound` if a pattern matches nothing."""
-    typed = without_address(typed)
-    whole = cli.resolve(typed)
+    whole, typed = cli.resolve(typed), paths.from_local(without_address(typed))
     if not has_magic(typed) or cli.client.exists(whole):
         return [Operand(typed, whole)]
     start = Operand("/", "/") if typed.startswith("/") else Operand("", cli.resolve("."))
@@ -171,7 +173,7 @@ class RemotePath(click.ParamType):  # type: ignore[type-arg]
         for entry in cli.client.list(cli.resolve(directory + slash if slash else ".")):
             name, is_directory = entry.path, entry.kind is Kind.DIRECTORY
             is_hidden = (name.startswith(".") and not prefix) or (self._directories_only and not is_directory)
-            if name.startswith(prefix) and not is_hidden and display(name) == name:
+            if name.startswith(prefix) and not is_hidden and is_plain(name):
                 yield CompletionItem(f"{directory}{slash}{name}{'/' * is_directory}")
 
 

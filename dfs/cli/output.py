@@ -23,8 +23,11 @@ _CONTROLS: Final = (
     "\\x00-\\x1f\\x7f-\\x9f\\u00ad\\u061c\\u200b\\u200e\\u200f\\u2028-\\u202e\\u2060-\\u2069\\ufeff\\ufff9-\\ufffb"
     "\\ud800-\\udfff"
 )
-_UNSAFE_NAME: Final = re.compile(f"[{_CONTROLS}\\\\]")
-_UNSAFE_TEXT: Final = re.compile(f"[{_CONTROLS}]")
+_BYTES: Final = "\\udc80-\\udcff\\U0010fe80-\\U0010feff"  # bytes that are not UTF-8, in local and in cluster names
+_BYTE: Final = re.compile(f"[{_BYTES}]")
+_QUOTED_BYTE: Final = re.compile(r"\\\\|\\(?:udc|U0010fe)([89a-f][0-9a-f])")  # as `repr` writes them
+_UNSAFE_NAME: Final = re.compile(f"[{_CONTROLS}{_BYTES}\\\\]")
+_UNSAFE_TEXT: Final = re.compile(f"[{_CONTROLS}{_BYTES}]")
 _UNSAFE_JSON: Final = re.compile(f"(?!\n)[{_CONTROLS}]")  # a literal newline is indentation, not part of a string
 _SHORT_ESCAPES: Final = {"\n": "\\n", "\t": "\\t", "\r": "\\r", "\\": "\\\\"}
 _TYPES: Final = {
@@ -46,18 +49,33 @@ duration_text = formatting.duration_text
 
 def _escape(match: re.Match[str]) -> str:
     character = match.group()
+    if _BYTE.match(character):
+        return f"\\{ord(character) & 0xFF:03o}"
     return _SHORT_ESCAPES.get(character) or (
         f"\\x{ord(character):02x}" if ord(character) < 0x100 else f"\\u{ord(character):04x}"
     )
 
 
 def display(name: str) -> str:
-    """Escape a name for display: control characters become `\\n`, `\\x1b` or `\\u202e`; backslashes are doubled."""
-    return _UNSAFE_NAME.sub(_escape, name)
+    """Escape a name for display: control characters become `\\n`, `\\x1b` or `\\u202e`; backslashes are doubled.
+
+    A byte that is not UTF-8 becomes `\\351` on a terminal. In a pipe it is kept, and `line` writes the original byte.
+    """
+    return _UNSAFE_NAME.sub(_escape_for_stdout, name)
+
+
+def _escape_for_stdout(match: re.Match[str]) -> str:
+    return match[0] if _BYTE.match(match[0]) and not sys.stdout.isatty() else _escape(match)
+
+
+def is_plain(name: str) -> bool:
+    """Return whether a name can be shown on a terminal without escapes."""
+    return _UNSAFE_NAME.search(name) is None
 
 
 def escape_controls(text: str) -> str:
-    """Escape the control characters in a message, leaving backslashes unchanged."""
+    """Escape the control characters and non-UTF-8 bytes in a message, leaving backslashes unchanged."""
+    text = _QUOTED_BYTE.sub(lambda match: f"\\{int(match[1], 16):03o}" if match[1] else match[0], text)
     return _UNSAFE_TEXT.sub(_escape, text)
 
 
@@ -77,7 +95,10 @@ def _escape_json(text: str) -> str:
 
 def json_text(value: Any, indent: int | None = None) -> str:
     """Return `value` as JSON for stdout; on a terminal, invisible and bidirectional characters are escaped."""
-    return for_terminal(json.dumps(value, ensure_ascii=False, indent=indent), _escape_json)
+    text = json.dumps(value, ensure_ascii=False, indent=indent)
+    if not text.isascii():  # local names get the cluster's form, because lone surrogates are not valid Unicode
+        text = _BYTE.sub(lambda match: decode_name(encode_name(match[0])), text)
+    return for_terminal(text, _escape_json)
 
 
 def coloured(text: str, colour: str) -> str:
@@ -125,7 +146,13 @@ def sentence(text: str, indent: int = 0) -> str:
 
 def line(text: str = "") -> None:
     """Print one line to stdout without flushing, so that long listings need few writes."""
-    sys.stdout.write(text + "\n")
+    if text.isascii() or not _BYTE.search(text):
+        sys.stdout.write(text + "\n")
+    elif sys.stdout.isatty():
+        sys.stdout.write(_BYTE.sub(_escape, text) + "\n")
+    else:
+        sys.stdout.flush()
+        sys.stdout.buffer.write(encode_name(text) + b"\n")
 
 
 def lines(texts: Iterable[str]) -> None:
@@ -175,7 +202,7 @@ def columns(names: Sequence[str], line_width: int) -> Iterator[str]:
 
 def print_json(value: Any) -> None:
     """Print one JSON document, indented."""
-    line(json_text(value, indent=2))
+    sys.stdout.write(json_text(value, indent=2) + "\n")
 
 
 class JsonArray:
@@ -228,4 +255,8 @@ def file_json(status: FileStatus, path: str) -> dict[str, Any]:
 
 def _attributes_json(status: FileStatus) -> dict[str, Any]:
     link = {"link": decode_name(status.link)} if status.link else {}
-    return {"mode": f"{status.mode & 0o7777:04o}", **fields(status, "uid gid mtime_us ctime_us"), **link}
+    return {
+        "mode": f"{status.mode & 0o7777:04o}",
+        **fields(status, "uid gid mtime_us ctime_us mtime_ns link_count hole_size"),
+        **link,
+    }

@@ -62,7 +62,7 @@ COMMANDS: Final[dict[str, Entry]] = {
         ("chmod", "files.permissions", "Set permissions."),
         ("chown", "files.permissions", "Set the owner and group."),
         ("chgrp", "files.permissions", "Set the group."),
-        ("ln", "files.link", "Create symbolic links."),
+        ("ln", "files.link", "Create hard or symbolic links."),
         ("setfattr", "files.xattrs", "Set or remove extended attributes."),
         ("truncate", "files.content", "Shrink or extend files."),
         ("concat", "files.content", "Concatenate files without copying data."),

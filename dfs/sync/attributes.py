@@ -24,6 +24,8 @@ class Attributes(NamedTuple):
     uid: int
     gid: int
     mtime_us: int
+    mtime_rest_ns: int = 0
+    link_count: int = 1
 
 
 class Preserve(NamedTuple):
@@ -34,6 +36,7 @@ class Preserve(NamedTuple):
     owners: bool = False
     groups: bool = False
     allowed_groups: Collection[int] | None = None  # the groups that the user may assign; None: all
+    nanoseconds: bool = False  # the cluster stores nanoseconds, so they are compared
 
     @property
     def is_enabled(self) -> bool:
@@ -46,6 +49,7 @@ class Update(NamedTuple):
     path: str
     changes: NewAttributes
     is_directory: bool
+    link_count: int = 1  # of a regular file in the target: the number of names that the update would affect
 
 
 ListAttributes = Callable[[str], Mapping[str, Attributes]]
@@ -56,13 +60,15 @@ def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> N
     kind = stat.S_IFMT(source.mode)
     if kind != stat.S_IFMT(target.mode) or kind in (stat.S_IFCHR, stat.S_IFBLK):
         return None
-    mtime_us = None
+    mtime_us, rest_ns = None, 0
     if kind == stat.S_IFREG:
         # Only the content pass sets file times, since later syncs take an equal time for equal content.
         if max(TIME_MS_MIN, source.mtime_us // 1000) != max(TIME_MS_MIN, target.mtime_us // 1000):
             return None
-    elif preserve.times and source.mtime_us != target.mtime_us:
-        mtime_us = source.mtime_us
+    elif preserve.times and (
+        source.mtime_us != target.mtime_us or (preserve.nanoseconds and source.mtime_rest_ns != target.mtime_rest_ns)
+    ):
+        mtime_us, rest_ns = source.mtime_us, source.mtime_rest_ns
     may_set_group = preserve.groups and (preserve.allowed_groups is None or source.gid in preserve.allowed_groups)
     uid = source.uid if preserve.owners else target.uid
     gid = source.gid if may_set_group else target.gid
@@ -79,6 +85,7 @@ def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> N
         uid=None if uid == target.uid else uid,
         gid=None if gid == target.gid else gid,
         mtime_us=mtime_us,
+        mtime_rest_ns=rest_ns,
     )
     return None if changes == NewAttributes() else changes
 
@@ -110,4 +117,6 @@ def plan_attributes(
             continue
         path, source, target = pair
         if changes := changes_for(source, target, preserve):
-            yield Update(path, changes, stat.S_ISDIR(source.mode))
+            yield Update(
+                path, changes, stat.S_ISDIR(source.mode), target.link_count if stat.S_ISREG(target.mode) else 1
+            )

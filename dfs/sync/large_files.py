@@ -20,12 +20,13 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.checksum import crc32c
 from dfs.client import DfsClient
-from dfs.client.attributes import attributes_of, kept_time_us, set_local
+from dfs.client.attributes import attributes_of, set_local
 from dfs.client.local_files import FileRange, SourceFile, local_error, settle, take_over
-from dfs.errors import Conflict, DfsError, NotFound
+from dfs.errors import Conflict, DfsError, NotFound, Unsupported
 from dfs.net.parts import FileStatus
+from dfs.sync.local_tree import time_ms
 from dfs.sync.lock import has_name
-from dfs.sync.plan import TIME_MS_MIN, Entry, part_name
+from dfs.sync.plan import Entry, part_name
 from dfs.sync.remote_tree import remote_entry
 
 Progress = Callable[[int], None]
@@ -78,7 +79,9 @@ def upload_large(
     with contextlib.suppress(NotFound):
         status = client.stat(partial_file)
     if status is not None and (
-        status.size > entry.size or not has_same_content(client, partial_file, source, status.size)
+        status.size > entry.size
+        or status.link_count > 1  # resuming writes in place, which would change the other links
+        or not has_same_content(client, partial_file, source, status.size)
     ):
         client.delete(partial_file, skip_trash=True)
         status = None
@@ -87,7 +90,9 @@ def upload_large(
         offset = 0 if status is None else status.size
         part = cast(BinaryIO, FileRange(source, offset, min(part_size, entry.size - offset)))
         if status is None:
-            attributes = replace(attributes_of(source.stat()), mtime_us=None)  # expiry uses the upload time
+            attributes = replace(
+                attributes_of(source.stat()), mtime_us=None, mtime_rest_ns=0
+            )  # expiry uses the upload time
             status = client.put(part, partial_file, parents=True, attributes=attributes, progress=progress)
         else:  # the version check detects a concurrent upload of the same file
             status = client.write_at(partial_file, offset, part, version=status.version, progress=progress)
@@ -95,8 +100,17 @@ def upload_large(
     with contextlib.suppress(NotFound):  # a replaced file keeps its extended attributes, as with `put`
         for name in client.listxattr(target):
             client.setxattr(partial_file, name, client.getxattr(target, name))
-    client.touch(partial_file, mtime_ms=entry.time_ms)
+    set_remote_time(client, partial_file, source, entry)
     return client.rename(partial_file, target, overwrite=True)
+
+
+def set_remote_time(client: DfsClient, path: str, source: Path, entry: Entry) -> None:
+    """Give a cluster file the exact time of a local file; raise `Conflict` if that no longer matches `entry`."""
+    time_ns = _check_unchanged(source, entry).st_mtime_ns
+    try:
+        client.utime(path, ns=(time_ns, time_ns))
+    except Unsupported:  # feature level 1 stores milliseconds
+        client.touch(path, mtime_ms=entry.time_ms, no_create=True)
 
 
 def download_part_name(name: str, status: FileStatus) -> str:
@@ -111,9 +125,12 @@ def download_large(client: DfsClient, path: str, target: Path, progress: Progres
     The checksum only detects local damage, such as blocks that a crash left unwritten.
     """
     status = client.stat(path)
-    partial_file = target.with_name(download_part_name(target.name, status))
+    partial_file = target.with_name(paths.to_local(download_part_name(paths.from_local(target.name), status)))
     mode = status.mode & 0o666 | 0o600 if status.mode else 0o666  # the partial copy of a private file is private
     try:
+        with contextlib.suppress(FileNotFoundError):
+            if partial_file.lstat().st_nlink > 1:  # resuming writes in place, which would change the other links
+                partial_file.unlink()
         with io.FileIO(
             partial_file, "ab", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW, mode)
         ) as file:
@@ -142,12 +159,8 @@ def download_large(client: DfsClient, path: str, target: Path, progress: Progres
     return download_large(client, path, target, progress)
 
 
-def _check_unchanged(source: Path, entry: Entry) -> None:
+def _check_unchanged(source: Path, entry: Entry) -> os.stat_result:
     stats = source.stat()
     if (stats.st_size, time_ms(stats)) != (entry.size, entry.time_ms):
         raise Conflict(f"{str(source)!r} changed while it was read; run the sync again")
-
-
-def time_ms(stats: os.stat_result) -> int:
-    """Return the modification time of a local file, clamped to the range that the cluster stores."""
-    return max(TIME_MS_MIN, kept_time_us(stats.st_mtime_ns) // 1000)
+    return stats

@@ -16,10 +16,21 @@ from itertools import repeat
 from pathlib import Path
 from typing import Final
 
-from dfs.client.attributes import kept_time_us
+from dfs.client.attributes import kept_time_ns
 from dfs.net.parts import NewAttributes
+from dfs.paths import decode_name, encode_name, from_local
 from dfs.sync.attributes import Attributes
-from dfs.sync.plan import DIRECTORY_SIZE, SPECIAL_SIZE, CompactListing, Entry, SizesAndTimes, special_entry
+from dfs.sync.plan import (
+    DIRECTORY,
+    DIRECTORY_SIZE,
+    SPECIAL_SIZE,
+    TIME_MS_MIN,
+    CompactListing,
+    Entry,
+    SizesAndTimes,
+    Type,
+    special_entry,
+)
 
 STATX_BATCH_SIZE: Final = 2048  # the number of statx results in the buffer
 
@@ -47,7 +58,7 @@ class LocalTree:
         )
 
     def __call__(self, path: str) -> CompactListing:
-        directory = os.path.join(self._root, os.fsencode(path))  # noqa: PTH118 - building a Path costs more than the call
+        directory = os.path.join(self._root, encode_name(path))  # noqa: PTH118 - building a Path costs more than the call
         directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             stats = self._stat_all(directory_fd, os.listdir(directory))  # noqa: PTH208 - only the names are needed
@@ -97,7 +108,7 @@ def scan_directory(directory_fd: int) -> CompactListing:
                 elif entry.is_dir(follow_symlinks=False):
                     found[name] = DIRECTORY_SIZE, 0
                 else:
-                    link = os.readlink(entry.name, dir_fd=directory_fd) if entry.is_symlink() else ""
+                    link = decode_name(os.readlink(name, dir_fd=directory_fd)) if entry.is_symlink() else ""
                     special[name] = special_entry(entry.stat(follow_symlinks=False).st_mode, link)
                     found[name] = SPECIAL_SIZE, 0
             except FileNotFoundError:
@@ -105,8 +116,34 @@ def scan_directory(directory_fd: int) -> CompactListing:
     return CompactListing(found, special)
 
 
+def list_with_inodes(directory: Path) -> dict[str, Entry]:
+    """List a directory for -H, with the identity of each entry that has several hard links."""
+    found = {}
+    with os.scandir(directory) as entries:
+        for entry in entries:
+            with contextlib.suppress(FileNotFoundError):  # removed concurrently
+                found[from_local(entry.name)] = _entry_with_inode(Path(entry.path), entry.stat(follow_symlinks=False))
+    return found
+
+
+def _entry_with_inode(path: Path, status: os.stat_result) -> Entry:
+    if stat.S_ISDIR(status.st_mode):
+        return DIRECTORY
+    inode = status.st_dev << 64 | status.st_ino if status.st_nlink > 1 and status.st_ino else 0
+    if stat.S_ISREG(status.st_mode):
+        return Entry(Type.FILE, status.st_size, time_ms(status), inode=inode)
+    link = decode_name(os.readlink(bytes(path))) if stat.S_ISLNK(status.st_mode) else ""  # noqa: PTH115 - a Path would normalize the target
+    return special_entry(status.st_mode, link, inode)
+
+
+def time_ms(stats: os.stat_result) -> int:
+    """Return the modification time of a local file, clamped to the range that the cluster stores."""
+    return max(TIME_MS_MIN, kept_time_ns(stats.st_mtime_ns) // 1_000_000)
+
+
 def local_attributes(status: os.stat_result) -> Attributes:
-    return Attributes(status.st_mode, status.st_uid, status.st_gid, kept_time_us(status.st_mtime_ns))
+    mtime_us, rest_ns = divmod(kept_time_ns(status.st_mtime_ns), 1000)
+    return Attributes(status.st_mode, status.st_uid, status.st_gid, mtime_us, rest_ns, status.st_nlink)
 
 
 def list_local_attributes(directory: Path) -> dict[str, Attributes]:
@@ -115,14 +152,15 @@ def list_local_attributes(directory: Path) -> dict[str, Attributes]:
     with os.scandir(directory) as entries:
         for entry in entries:
             with contextlib.suppress(FileNotFoundError):  # removed concurrently
-                found[entry.name] = local_attributes(entry.stat(follow_symlinks=False))
+                found[from_local(entry.name)] = local_attributes(entry.stat(follow_symlinks=False))
     return found
 
 
 def set_local_attributes(path: Path, changes: NewAttributes) -> None:
     """Apply the changes to a local entry, never through a symbolic link."""
     if changes.mtime_us is not None:
-        os.utime(path, ns=(path.lstat().st_atime_ns, changes.mtime_us * 1000), follow_symlinks=False)
+        mtime_ns = changes.mtime_us * 1000 + changes.mtime_rest_ns
+        os.utime(path, ns=(path.lstat().st_atime_ns, mtime_ns), follow_symlinks=False)
     if changes.uid is not None or changes.gid is not None:  # before chmod, because chown clears the set-id bits
         uid, gid = (-1 if number is None else number for number in (changes.uid, changes.gid))
         os.chown(path, uid, gid, follow_symlinks=False)

@@ -1,6 +1,7 @@
 """Plan the content pass of a sync: compare two listings and return the steps.
 
-A file is unchanged if its size and modification time are equal on both sides.
+A file is unchanged if its size and modification time are equal on both sides. Names and link targets on both sides
+are in the cluster's form (`dfs.paths.decode_name`).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import msgspec
 
 from dfs.errors import InvalidArgument
 from dfs.net.parts import TIME_MS_MAX
+from dfs.paths import decode_name, encode_name
 from dfs.sync.patterns import EVERYTHING, Rules
 
 
@@ -33,6 +35,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):  # four times as fast to con
     """One entry of a listing. Only regular files have a size and a time.
 
     `has_content_time` is false if the time is only the upload time. `link` is the target of a symbolic link.
+    `inode` identifies a file that has several hard links; it is 0 otherwise, and always 0 without -H.
     """
 
     type: Type
@@ -40,6 +43,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):  # four times as fast to con
     time_ms: int = 0
     has_content_time: bool = True
     link: str = ""
+    inode: int = 0
 
 
 Listing = Mapping[str, Entry]
@@ -86,7 +90,7 @@ class CompactListing(Mapping[str, Entry]):
         return self.entries[name]
 
     def __iter__(self) -> Iterator[str]:
-        return (name.decode("utf-8", "surrogateescape") for name in self.stats)
+        return map(decode_name, self.stats)
 
     def __len__(self) -> int:
         return len(self.stats)
@@ -96,17 +100,16 @@ def subdirectories_if_equal(source: Listing, target: Listing) -> list[str] | Non
     """Return the names of the subdirectories if the two listings are identical, or else None."""
     if isinstance(source, CompactListing) and isinstance(target, CompactListing):
         if source.stats == target.stats and source.special == target.special:
-            names = [name for name, stats in source.stats.items() if stats[0] == DIRECTORY_SIZE]
-            return [name.decode("utf-8", "surrogateescape") for name in sorted(names)]
+            return sorted(decode_name(name) for name, stats in source.stats.items() if stats[0] == DIRECTORY_SIZE)
     elif source == target:
         return sorted(name for name, entry in source.items() if entry.type is Type.DIRECTORY)
     return None
 
 
-def special_entry(mode: int, link: str = "") -> Entry:
+def special_entry(mode: int, link: str = "", inode: int = 0) -> Entry:
     """Return the entry for something that is neither a regular file nor a directory."""
     types = {stat.S_IFLNK: Type.LINK, stat.S_IFIFO: Type.PIPE, stat.S_IFSOCK: Type.SOCKET}
-    return Entry(types.get(stat.S_IFMT(mode), Type.OTHER), link=link)
+    return Entry(types.get(stat.S_IFMT(mode), Type.OTHER), link=link, inode=inode)
 
 
 def _by_name(listing: Listing) -> Listing:
@@ -126,6 +129,8 @@ class Action(Enum):
     ADD = "new"
     REPLACE = "changed"
     COMPARE = "compare"  # compare the content of two files of the same size
+    UNCHANGED = "same"  # an up-to-date name of a file with hard links; its other names can be linked to it
+    HARD_LINK = "link"  # make the path another name of a file in the target
     REMOVE = "delete"  # recursively
     CONFLICT = "clash"  # the target has an entry of this name that must not be replaced
     SKIP = "skip"  # a special file in the source that is not transferred
@@ -144,6 +149,7 @@ class Step(NamedTuple):
     is_empty: bool = False  # MAKE: nothing is created in this directory
     has_same_time: bool = True  # COMPARE: both files have the same modification time
     reason: str = ""  # CONFLICT and KEEP: the explanation for the user
+    target_inode: int = 0  # the `inode` of the existing target entry, if the source entry has hard links
 
 
 class PlanOptions(NamedTuple):
@@ -155,6 +161,7 @@ class PlanOptions(NamedTuple):
     is_target_local: bool = False  # the target is local and has no trash
     is_forced: bool = False  # skip the checks against emptying the target by mistake
     specials: bool = False  # transfer named pipes and sockets
+    hard_links: bool = False  # preserve hard links; the listings must provide `Entry.inode`
     part_size: int = PART_SIZE  # larger files are transferred in resumable parts
     parts_since_ms: int = 0  # unused partial files older than this have expired; newer ones may belong to another sync
 
@@ -174,7 +181,7 @@ def part_name(name: str, entry: Entry, version: str = "") -> str:
 
 
 def _digest(text: str) -> str:
-    return hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:12]
+    return hashlib.sha256(encode_name(text)).hexdigest()[:12]
 
 
 def is_part(name: str) -> bool:
@@ -193,7 +200,8 @@ def child_path(directory: str, name: str) -> str:
 
 def plan_directory(source: Listing, target: Listing, plan_options: PlanOptions) -> list[Step]:
     """Return the steps for one pair of directories, sorted by name."""
-    unchanged = None if plan_options.by_content else subdirectories_if_equal(source, target)
+    needs_all_entries = plan_options.by_content or plan_options.hard_links
+    unchanged = None if needs_all_entries else subdirectories_if_equal(source, target)
     if unchanged is not None:  # fast path: most directories have not changed
         return [Step(Action.ENTER, name, DIRECTORY) for name in unchanged]
     source, target = _by_name(source), _by_name(target)
@@ -203,6 +211,8 @@ def plan_directory(source: Listing, target: Listing, plan_options: PlanOptions) 
         entry, existing = source.get(name), target.get(name)
         if entry is not None:
             step = _step(name, entry, existing, plan_options)
+            if entry.inode and existing is not None:
+                step = (step or Step(Action.UNCHANGED, name, entry))._replace(target_inode=existing.inode)
         else:
             step = Step(Action.REMOVE, name, old=existing) if plan_options.deletes else None
         if step is not None:
@@ -361,12 +371,14 @@ class _Guard(NamedTuple):
 
     def substitutes(self, step: Step) -> list[Step] | None:
         """Return the steps to run instead of `step`, or None if it is safe."""
-        existing = step.entry if step.action in (Action.REPLACE, Action.COMPARE) else step.old
+        existing = step.entry if step.action in (Action.REPLACE, Action.COMPARE, Action.UNCHANGED) else step.old
         if existing is None or step.action is Action.EXPIRE or (not self.rules and self.protection is None):
             return None
         steps = self._partial_removal(step.path, existing)
         if steps is None or step.action is Action.REMOVE:
             return steps
+        if step.action is Action.UNCHANGED:
+            return []
         if len(steps) == 1 and steps[0].path == step.path:
             return [Step(Action.CONFLICT, step.path, step.entry, reason=steps[0].reason)]
         reason = "the directory in the target contains excluded or protected entries"

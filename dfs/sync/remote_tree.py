@@ -66,7 +66,7 @@ class RemoteTree:
 
 def listing_from_columns(directory: ListedDirectory) -> CompactListing:
     """Convert the columns of a directory to a listing."""
-    names = directory.names.split(b"\0")[1:]
+    names = paths.encode_name(directory.names.decode()).split(b"\0")[1:]
     stats = dict(zip(names, zip(directory.sizes, directory.times_ms, strict=True), strict=True))
     special: dict[bytes, Entry] = {}
     if directory.links:
@@ -79,7 +79,7 @@ def listing_from_columns(directory: ListedDirectory) -> CompactListing:
     return CompactListing(stats, special, directory.undated)
 
 
-def list_directory(client: DfsClient, directory: str, *, may_have_appends: bool) -> Listing:
+def list_directory(client: DfsClient, directory: str, *, may_have_appends: bool, with_inodes: bool = False) -> Listing:
     """List one directory of the cluster.
 
     A listing counts appended records a few seconds late. With `may_have_appends`, the sizes are exact.
@@ -95,24 +95,27 @@ def list_directory(client: DfsClient, directory: str, *, may_have_appends: bool)
             if file.is_partial or file.version != statuses[name].version:  # the tail is open, or was just sealed
                 with contextlib.suppress(NotFound):
                     statuses[name] = client.stat(file.path)
-    return {name: remote_entry(status) for name, status in statuses.items()}
+    return {name: remote_entry(status, with_inode=with_inodes) for name, status in statuses.items()}
 
 
-def remote_entry(status: FileStatus) -> Entry:
+def remote_entry(status: FileStatus, *, with_inode: bool = False) -> Entry:
     """Return the listing entry for a status.
 
     A file that still has its creation time and its first version was uploaded without its modification time.
     """
     if status.kind is Kind.DIRECTORY:
         return DIRECTORY
+    inode = status.inode if with_inode and status.link_count > 1 else 0
     if status.mode and not stat.S_ISREG(status.mode):
-        return special_entry(status.mode, paths.decode_name(status.link))
+        return special_entry(status.mode, paths.decode_name(status.link), inode)
     has_upload_time = status.mode and status.mtime_us == status.ctime_us and status.version == status.inode
-    return Entry(Type.FILE, status.size, status.mtime_ms or TIME_MS_MIN, has_content_time=not has_upload_time)
+    return Entry(
+        Type.FILE, status.size, status.mtime_ms or TIME_MS_MIN, has_content_time=not has_upload_time, inode=inode
+    )
 
 
 def remote_attributes(status: FileStatus) -> Attributes:
-    return Attributes(status.mode, status.uid, status.gid, status.mtime_us)
+    return Attributes(status.mode, status.uid, status.gid, status.mtime_us, status.mtime_rest_ns, status.link_count)
 
 
 class RemoteAttributes:

@@ -205,7 +205,7 @@ class _JsonPrinter(_Printer):
             "unasked_replicas": totals.unasked_count,
             "corrupt_replicas": totals.corrupt_replicas,
         }
-        output.line(f', "summary": {output.json_text(value)}}}')
+        sys.stdout.write(f', "summary": {output.json_text(value)}}}\n')
 
 
 def full_path(root: str, file: SurveyedFile) -> str:

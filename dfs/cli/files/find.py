@@ -19,6 +19,7 @@ from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.quantities import AgeBound, Bound, Count, SizeBound
 from dfs.formatting import shell_quote
 from dfs.net.parts import FileStatus, Kind
+from dfs.paths import from_local
 
 Condition = Callable[[Operand, FileStatus], bool]
 
@@ -148,13 +149,13 @@ def _conditions(
     empty: bool,
 ) -> Iterator[Condition]:
     if name is not None:
-        matches = re.compile(fnmatch.translate(name)).match
+        matches = re.compile(fnmatch.translate(from_local(name))).match
         yield lambda operand, _: matches(_basename(operand)) is not None
     if iname is not None:
-        matches_any_case = re.compile(fnmatch.translate(iname), re.IGNORECASE).match
+        matches_any_case = re.compile(fnmatch.translate(from_local(iname)), re.IGNORECASE).match
         yield lambda operand, _: matches_any_case(_basename(operand)) is not None
     if whole is not None:
-        matches_whole = re.compile(fnmatch.translate(whole)).match
+        matches_whole = re.compile(fnmatch.translate(from_local(whole))).match
         yield lambda operand, _: matches_whole(operand.typed) is not None
     if kind is not None:
         yield lambda _, status: output.type_name(status) == TYPES[kind]

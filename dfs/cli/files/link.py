@@ -1,6 +1,8 @@
-"""The `ln` command: create symbolic links."""
+"""The `ln` command: create hard and symbolic links."""
 
 from __future__ import annotations
+
+import contextlib
 
 import click
 
@@ -8,15 +10,15 @@ from dfs import paths as path_rules
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import LocalError
 from dfs.cli.group import command, pass_cli
-from dfs.cli.operands import REMOTE
-from dfs.client.links import leads_to
-from dfs.errors import NotFound
+from dfs.cli.operands import REMOTE, NewNames, Operand, operands
+from dfs.client.links import is_link_to, leads_to
+from dfs.errors import AlreadyExists, NotFound
 from dfs.net.parts import Kind
 
 
 @command("ln")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE, metavar="TARGET... [LINK]")
-@click.option("-s", "--symbolic", is_flag=True, help="Create symbolic links (required; hard links are not supported).")
+@click.option("-s", "--symbolic", is_flag=True, help="Create symbolic links instead of hard links.")
 @click.option("-f", "--force", is_flag=True, help="Replace an existing file or link.")
 @click.option(
     "-n",
@@ -25,16 +27,13 @@ from dfs.net.parts import Kind
     is_flag=True,
     help="Do not follow LINK if it is a symbolic link to a directory.",
 )
+@click.option("-L", "--logical", "follows", is_flag=True, help="If TARGET is a symbolic link, link to its target.")
 @pass_cli
-def ln_command(cli: Cli, paths: tuple[str, ...], symbolic: bool, force: bool, is_itself: bool) -> None:
-    """Create a symbolic link LINK that points to TARGET. TARGET is stored verbatim.
+def ln_command(cli: Cli, paths: tuple[str, ...], symbolic: bool, force: bool, is_itself: bool, follows: bool) -> None:
+    """Create LINK as a hard link to the file TARGET, or with -s as a symbolic link that stores TARGET verbatim.
 
     If LINK is omitted or is a directory, each link gets the base name of its target.
     """
-    if not symbolic:
-        raise click.UsageError(
-            "hard links are not supported; add -s, or use `dfs cp` for a copy that takes no extra space"
-        )
     targets, link = (paths, ".") if len(paths) == 1 else (paths[:-1], paths[-1])
     place = cli.resolve(link)
     try:
@@ -45,15 +44,41 @@ def ln_command(cli: Cli, paths: tuple[str, ...], symbolic: bool, force: bool, is
     if (len(targets) > 1 or link.endswith("/")) and not is_directory:
         raise LocalError(f"{link!r} is not a directory; create it with `dfs mkdir`")
     failures = cli.failures()
-    for target in targets:
-        with failures.catch():
-            path = path_rules.join(place, path_rules.basename(target.rstrip("/"))) if is_directory else place
-            if force:
-                try:
-                    if leads_to(cli.client, path_rules.normalise(target, path_rules.parent(path)), path):
-                        raise LocalError(f"{target!r} would be replaced by a link to itself")
-                    cli.client.delete(path)
-                except NotFound:
-                    pass  # nothing to replace
-            cli.client.symlink(target, path)
+
+    def link_path(target: str) -> str:
+        return path_rules.join(place, path_rules.basename(target.rstrip("/"))) if is_directory else place
+
+    if symbolic:
+        for target in map(path_rules.from_local, targets):
+            with failures.catch():
+                _symbolic_link(cli, target, link_path(target), force=force)
+    else:
+        sources = list(operands(cli, targets, failures))
+        if len(sources) > 1 and not is_directory:
+            raise LocalError(f"{link!r} is not a directory; create it with `dfs mkdir`")
+        names = NewNames()
+        for source in sources:
+            with failures.catch():
+                if names.take(link_path(source.path), source.path):
+                    _hard_link(cli, source, link_path(source.path), force=force, follows=follows)
     failures.finish()
+
+
+def _symbolic_link(cli: Cli, target: str, path: str, *, force: bool) -> None:
+    if force:
+        with contextlib.suppress(NotFound):  # nothing to replace
+            if leads_to(cli.client, path_rules.normalise(target, path_rules.parent(path)), path):
+                raise LocalError(f"{target!r} would be replaced by a link to itself")
+            cli.client.delete(path)
+    cli.client.symlink(target, path)
+
+
+def _hard_link(cli: Cli, source: Operand, path: str, *, force: bool, follows: bool) -> None:
+    if force and (source.path == path or (not follows and is_link_to(cli.client, source.path, path))):
+        raise LocalError(f"{source.typed!r} and {path!r} are the same file")
+    try:
+        cli.client.link(source.path, path, follow_symlinks=follows, overwrite=force)
+    except AlreadyExists as error:
+        if force:
+            raise
+        raise LocalError(f"{path!r} exists; add -f to replace it") from error

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import stat
 import sys
@@ -20,7 +19,7 @@ from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY, Operand, operands, status
 from dfs.cli.owners import group_name, user_name
 from dfs.cli.quantities import Count
 from dfs.net.parts import FileStatus, Kind
-from dfs.paths import PATH_DEPTH_MAX
+from dfs.paths import PATH_DEPTH_MAX, decode_name
 
 LONG_ROWS: Final = 1000  # rows aligned together; larger directories are printed in batches
 LINE_WIDTH: Final = 80  # fallback if the terminal width is unknown
@@ -155,7 +154,7 @@ def _groups(
 def _ordered(entries: Iterable[Entry], style: Style) -> list[Entry]:
     def rank(entry: Entry) -> tuple[int, str]:
         operand, status = entry
-        return -status.mtime_ms if style.by_time else -status.size if style.by_size else 0, operand.typed
+        return -status.mtime_ns if style.by_time else -status.size if style.by_size else 0, operand.typed
 
     return sorted(entries, key=rank)[:: -1 if style.is_reversed else 1]
 
@@ -190,7 +189,7 @@ def _long_row(name: str, status: FileStatus, style: Style) -> tuple[str, ...]:
     is_directory = status.kind is Kind.DIRECTORY
     name = output.coloured(name, "directory") if is_directory else name
     if status.link:
-        name += f" -> {output.display(os.fsdecode(status.link))}"
+        name += f" -> {output.display(decode_name(status.link))}"
     mode = stat.filemode(status.mode) if status.mode else "d" if is_directory else "-"
     replicas = "-" if is_directory else str(status.replication)
     if not style.with_owners:

@@ -17,7 +17,7 @@ from dfs.cli.exit_codes import LocalError, report
 from dfs.cli.files.trash import grace_text
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, NewNames, Operand, expand, has_magic, operands
-from dfs.client.links import is_link_to
+from dfs.client.links import are_hard_links, is_link_to
 from dfs.errors import AlreadyExists, InvalidName, IsADirectory, NotADirectory, NotFound
 from dfs.formatting import shell_quote
 from dfs.net.messages import DeleteReply
@@ -46,7 +46,10 @@ def rm_command(
     asks: bool,
     as_json: bool,
 ) -> None:
-    """Move PATHS to the trash. `dfs undelete PATH` can restore them until they expire."""
+    """Move PATHS to the trash. `dfs undelete PATH` can restore them until they expire.
+
+    Only the last name of a file with hard links goes to the trash.
+    """
     if not paths and not force:
         raise click.UsageError("nothing to remove; specify at least one path")
     failures = cli.failures()
@@ -57,6 +60,7 @@ def rm_command(
             continue
         with failures.catch():
             try:
+                link_count = 1 if quiet and not as_json else _link_count(cli, operand.path)
                 reply = cli.client.delete(operand.path, recursive=recursive, skip_trash=skip_trash)
             except NotFound:
                 if force:
@@ -64,9 +68,10 @@ def rm_command(
                 raise
             except IsADirectory as error:
                 raise _directory_error(error, operand, recursive) from error
-            removed.append(_removal(operand, reply))
+            other_links = 0 if reply.trash_id else link_count - 1
+            removed.append({**_removal(operand, reply), "other_links": other_links})
             if not as_json and not quiet:
-                output.line(_removal_text(operand, reply, grace))
+                output.line(_removal_text(operand, reply, grace, other_links))
     if as_json:
         output.print_json(removed)
     failures.finish()
@@ -74,7 +79,7 @@ def rm_command(
 
 def confirm(question: str) -> bool:
     """Prompt on stderr; any answer other than yes, including end of input, means no."""
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    print(f"{output.escape_controls(question)} [y/N] ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
@@ -87,6 +92,14 @@ def _present(cli: Cli, typed: Iterable[str]) -> Iterable[str]:
         except NotFound:
             continue
         yield text
+
+
+def _link_count(cli: Cli, path: str) -> int:
+    """Return the number of names of an entry, or 1 on an error that the deletion will report."""
+    try:
+        return cli.client.lstat(path).link_count
+    except (NotFound, NotADirectory, InvalidName):
+        return 1
 
 
 def _directory_error(error: IsADirectory, operand: Operand, recursive: bool) -> LocalError:
@@ -104,7 +117,10 @@ def _removal(operand: Operand, reply: DeleteReply) -> dict[str, Any]:
     }
 
 
-def _removal_text(operand: Operand, reply: DeleteReply, grace: str) -> str:
+def _removal_text(operand: Operand, reply: DeleteReply, grace: str, other_links: int) -> str:
+    if other_links > 0:
+        remaining = output.count_text(other_links, "other hard link")
+        return f"removed {operand.shown}: not in the trash, because the file has {remaining}"
     what, size = operand.shown, output.size_text(reply.size)
     if reply.kind is Kind.DIRECTORY:
         what += f" ({output.count_text(reply.file_count, 'file')}, {size})"
@@ -184,7 +200,7 @@ def mv_command(
         except AlreadyExists:
             if no_clobber:
                 return False
-            if is_link_to(cli.client, source.path, target):
+            if is_link_to(cli.client, source.path, target) or are_hard_links(cli.client, source.path, target):
                 raise LocalError(f"{source.typed!r} and {target!r} are the same file; nothing was moved") from None
             cli.client.rename(source.path, target, overwrite=True)
         return True
@@ -228,7 +244,7 @@ def _to_target(
                     output.line(f"{source.shown} -> {output.display(own)}")
             except NotFound as error:
                 names.free(own)
-                if not os.path.lexists(source.typed) or cli.client.exists(source.path):
+                if not os.path.lexists(path_rules.to_local(source.typed)) or cli.client.exists(source.path):
                     raise
                 raise NotFound(f"{error}; to upload the local file of that name, use `dfs put`") from error
     failures.finish()

@@ -22,8 +22,8 @@ from dfs.net.parts import FileStatus, Kind
 
 _FORMAT: Final = re.compile(r"%(.)|\\(.)", re.DOTALL)
 FORMAT_HELP: Final = (
-    "%n name, %p full path, %F type, %s size, %S stored size, %r replication, %i inode, %v version,"
-    " %a %A mode, %u %U user, %g %G group, %y time (UTC), %Y in milliseconds, \\n \\t \\0."
+    "%n name, %p full path, %F type, %s size, %S stored size, %r replication, %i inode, %h links, %v version,"
+    " %a %A mode, %u %U user, %g %G group, %y time (UTC), %Y in milliseconds, %J in nanoseconds, \\n \\t \\0."
 )
 _ESCAPES: Final = {"n": "\n", "t": "\t", "0": "\0", "\\": "\\"}
 _KINDS: Final = {"file": "regular file", "link": "symbolic link", "pipe": "fifo"}
@@ -44,6 +44,8 @@ _FIELDS: Final[dict[str, Callable[[Operand, FileStatus], str]]] = {
     "S": lambda _, status: str(status.stored_size),
     "r": lambda _, status: str(status.replication),
     "i": lambda _, status: str(status.inode),
+    "h": lambda _, status: str(status.link_count),
+    "J": lambda _, status: str(status.mtime_ns),
     "v": lambda _, status: str(status.version),
     "y": lambda _, status: output.utc_time(status.mtime_ms),
     "Y": lambda _, status: str(status.mtime_ms),
@@ -99,9 +101,12 @@ def _facts(operand: Operand, status: FileStatus) -> Iterator[tuple[str, str]]:
         yield "files below", str(status.file_count)
         yield "directories below", str(status.directory_count)
     else:
+        yield "links", str(status.link_count)
         yield "replication", str(status.replication)
         yield "version", str(status.version)
         yield "extents", str(status.extent_count)
+        if status.hole_size:
+            yield "holes", f"{status.hole_size} ({output.size_text(status.hole_size)})"
 
 
 def _quota_facts(cli: Cli, operand: Operand, status: FileStatus) -> Iterator[tuple[str, str]]:

@@ -15,7 +15,7 @@ from dfs.cli.group import command, human_option, json_option, pass_cli, stale_op
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
 from dfs.client.servers import room
-from dfs.net.parts import FileStatus, Kind, QuotaStatus
+from dfs.net.parts import FileStatus, Kind, QuotaStatus, SpaceStatus
 
 DEPTH_MAX: Final = 100  # upper bound of `du --max-depth`
 
@@ -40,7 +40,8 @@ def du_command(
 ) -> None:
     """Show the size and the stored size (including replicas) of PATHS.
 
-    For a directory, each of its entries is shown unless -s is given.
+    For a directory, each of its entries is shown unless -s is given. Each hard link counts as a separate file, as it
+    does for quotas.
     """
     if summarize and max_depth:
         raise click.UsageError("-s and -d are mutually exclusive")
@@ -78,10 +79,11 @@ def du_command(
 
 @command("df")
 @human_option
+@click.option("-i", "--inodes", is_flag=True, help="Show the number of files and directories instead of bytes.")
 @click.argument("path", required=False, type=REMOTE, metavar="")
 @json_option
 @pass_cli
-def df_command(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
+def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: bool) -> None:
     """Show the cluster's capacity and a breakdown of its disk usage."""
     if path is not None:
         cli.client.stat(cli.resolve(path))  # the path does not affect the result, but it must exist
@@ -94,10 +96,13 @@ def df_command(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
             "live_size trash_size chunk_stored_size snapshot_size garbage_stored_size unclaimed_stored_size inline_size"
         )
         counts = "file_count directory_count trash_count chunk_count snapshot_count garbage_count unclaimed_count"
-        counts += " inline_count"
+        counts += " inline_count unlinked_count unlinked_size inode_count inode_limit"
         disks = {"capacity": capacity, "used": capacity - free, "free": free}
         cluster = output.fields(status, "replication chunk_size")
         output.print_json({**disks, **output.fields(space, f"{sizes} {counts}"), **cluster})
+        return
+    if inodes:
+        output.lines(output.table(_inode_rows(space), right=(0, 1, 2, 3)))
         return
 
     def size(value: int) -> str:
@@ -115,9 +120,11 @@ def df_command(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
     chunks, garbage = count_text(space.chunk_count, "chunk"), count_text(space.garbage_count, "chunk")
     kept = count_text(space.unclaimed_count, "chunk")
     inline = count_text(space.inline_count, "small chunk")
+    unlinked = f"{count_text(space.unlinked_count, 'deleted entry', 'deleted entries')}, kept while open on a mount"
     what_fills_them = (
         ("files", space.live_size, f"{count_text(space.file_count, 'file')} (size without replicas)"),
         ("trash", space.trash_size, f"{entries}, freed when they expire or by `dfs expunge`"),
+        *([("unlinked", space.unlinked_size, unlinked)] if space.unlinked_count else []),
         ("snapshots", space.snapshot_size, f"{snapshots}; what they share with files takes no space"),
         ("chunks", space.chunk_stored_size, f"{chunks} with all replicas, of files, trash and snapshots"),
         ("inline", space.inline_size, f"{inline} in the masters' state, not on these disks yet"),
@@ -125,6 +132,15 @@ def df_command(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
         ("unfinished", space.unclaimed_stored_size, f"{kept} of active uploads, or interrupted ones awaiting cleanup"),
     )
     output.lines(output.table([(label, size(value), text) for label, value, text in what_fills_them], right=(1,)))
+
+
+def _inode_rows(space: SpaceStatus) -> list[tuple[str, ...]]:
+    """Return the table of `df -i`. Older masters report no limit and count only live entries."""
+    used, limit = space.inode_count or space.file_count + space.directory_count, space.inode_limit
+    total, free, percent = (
+        (str(limit), str(max(0, limit - used)), f"{100 * used / limit:.0f}%") if limit else ("-",) * 3
+    )
+    return [("INODES", "IUSED", "IFREE", "IUSE%"), (total, str(used), free, percent)]
 
 
 @command("count")

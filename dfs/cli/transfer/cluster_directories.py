@@ -62,7 +62,7 @@ def is_mount_of(client: DfsClient, directory: Path, path: str) -> bool:
     """Return whether a mount belongs to this cluster and not to another one with the same name."""
     with os.scandir(directory) as entries:
         statuses = [(entry.name, entry.stat(follow_symlinks=False)) for entry in islice(entries, COMPARED_MAX)]
-    seen = {(name, status.st_ino, status.st_mtime_ns // 1000) for name, status in statuses}
+    seen = {(paths.from_local(name), status.st_ino, status.st_mtime_ns // 1000) for name, status in statuses}
     known = {(entry.path, entry.inode, entry.mtime_us) for entry in islice(client.list(path), COMPARED_MAX)}
     return seen == known or not seen.isdisjoint(known)
 
@@ -84,7 +84,7 @@ def download_rules(cli: Cli, remote: str, local: Path, rules: Rules) -> tuple[Ru
     own = _own_mounts(cli, resolved, with_unresponsive=True)
     _check_not_nested(own, local, remote, rules, is_upload=False)
     skipped = [*_inside(resolved, (directory for directory, _ in own)), *_node_directories_below(cli, resolved)]
-    relative = frozenset(str(directory.relative_to(resolved)) for directory in skipped)
+    relative = frozenset(paths.from_local(directory.relative_to(resolved)) for directory in skipped)
     return _RulesWithExclusions(rules, relative) if skipped else rules, skipped
 
 
@@ -93,7 +93,7 @@ def source_in_target(cli: Cli, local: Path, remote: str, *, is_upload: bool) -> 
     resolved = Path(os.path.realpath(local))
     for directory, path in _own_mounts(cli, resolved):
         if resolved.is_relative_to(directory):
-            seen = paths.normalise(str(resolved.relative_to(directory)), path)
+            seen = paths.normalise(paths.from_local(resolved.relative_to(directory)), path)
             source, target = (seen, remote) if is_upload else (remote, seen)
             if source != target and paths.is_below(source, target):
                 return source[len(target) :].strip("/")
@@ -107,7 +107,7 @@ def _check_not_nested(
     resolved = Path(os.path.realpath(local))
     for directory, path in mounted:
         if resolved.is_relative_to(directory):
-            seen = paths.normalise(str(resolved.relative_to(directory)), path)
+            seen = paths.normalise(paths.from_local(resolved.relative_to(directory)), path)
             source, target = (seen, remote) if is_upload else (remote, seen)
             if source == target or not paths.is_below(target, source):
                 continue
@@ -156,6 +156,6 @@ def upload_rules(run: Run, source: Path, target: str, rules: Rules) -> Rules:
         run.skip(f"{directory}: skipped: the cluster is mounted here")
     if data:
         run.skip(f"{os.path.commonpath(data)}: skipped the data and run directories of the nodes")
-    excluded = {str(directory.relative_to(resolved)) for directory in (*mounted, *data)}
+    excluded = {paths.from_local(directory.relative_to(resolved)) for directory in (*mounted, *data)}
     run.tally.add(skipped=len(excluded))
     return _RulesWithExclusions(rules, frozenset(excluded)) if excluded else rules

@@ -10,6 +10,7 @@ import click
 from dfs.cli.exit_codes import report
 from dfs.cli.group import Command, F
 from dfs.errors import InvalidArgument
+from dfs.paths import decode_name, from_local
 from dfs.sync.patterns import Rule, Rules, read_patterns
 
 _OPTIONS = (
@@ -46,7 +47,7 @@ class PatternCommand(Command):
         try:
             for name in (option.name for option in order if option.name in values):
                 value = values[name].pop(0)
-                patterns = _read_file(value) if name.endswith("_from") else [value]
+                patterns = _read_file(value) if name.endswith("_from") else [from_local(value)]
                 rules += [Rule(pattern, name.startswith("include")) for pattern in patterns]
             ctx.params["rules"] = Rules(rules)
         except InvalidArgument as error:
@@ -72,4 +73,4 @@ def _read_file(name: str) -> list[str]:
             Rules([Rule(pattern, is_included=False)])
         except InvalidArgument as error:
             raise InvalidArgument(f"{label}, line {number}: {error}") from None
-    return [pattern for _, pattern in lines]
+    return [decode_name(pattern.encode()) for _, pattern in lines]

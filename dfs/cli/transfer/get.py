@@ -203,7 +203,7 @@ class _Downloader:
             if is_special(local) and not local.is_symlink():
                 raise LocalError(f"{str(local)!r} is a device, FIFO or socket; a symbolic link does not replace it")
             local.unlink()
-        local.symlink_to(path_rules.decode_name(link))
+        local.symlink_to(os.fsdecode(link))
         self.run.arrived(str(local), 0)
 
     def _get_into_tree(self, size: int, path: str, local: Path) -> None:

@@ -35,7 +35,7 @@ from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
 from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidName, IsADirectory, NotADirectory, NotFound
 from dfs.net.messages import REPLICATION_MAX
 from dfs.net.parts import TIME_MS_MAX, Kind, NewAttributes
-from dfs.sync.large_files import time_ms
+from dfs.sync.local_tree import time_ms
 from dfs.sync.patterns import EVERYTHING, Rules
 
 LINE_SIZE_MAX: Final = 64 * 1024 * 1024  # longest line buffered in memory; a quarter of the largest chunk size
@@ -55,6 +55,7 @@ class PutOptions:
     is_exact: bool = False  # -T: the target is the final name, not a directory to upload into
     skips_existing: bool = False
     is_growing: bool = False  # the sources may change while they are read
+    is_dense: bool = False  # store holes as zeros
     rules: Rules = EVERYTHING  # include and exclude filters
     removes_source: bool = False
 
@@ -89,14 +90,16 @@ GROWING: Final = "Upload files that are still being written, up to their current
 @click.option("-n", "--skip-existing", "--no-clobber", "skips_existing", is_flag=True, help=SKIP_EXISTING)
 @pattern_options
 @click.option("--growing", "is_growing", is_flag=True, help=GROWING)
+@click.option("--no-sparse", "is_dense", is_flag=True, help="Store the holes of sparse files as zeros.")
 @put_options
 @pass_cli
 def put_command(cli: Cli, /, paths: tuple[str, ...], recursive: bool, as_json: bool, **options: Any) -> None:
     """Upload the local SOURCE... to TARGET (default: the remote current directory).
 
     If TARGET is an existing directory, the sources are uploaded into it. The source `-` is stdin. Each file appears
-    atomically; an interrupted upload leaves the previous version intact. Recursive uploads skip symbolic links, the
-    nodes' data directories and mounts of the cluster.
+    atomically; an interrupted upload leaves the previous version intact. Sparse files stay sparse. With -f, other hard
+    links of a replaced file keep the old content. Recursive uploads skip symbolic links, the nodes' data directories
+    and mounts of the cluster.
     """
     if options["force"] and options["skips_existing"]:
         raise click.UsageError("-f and --skip-existing are mutually exclusive")
@@ -132,7 +135,7 @@ def _put(cli: Cli, typed: tuple[str, ...], options: PutOptions, recursive: bool,
                     raise IsADirectory(f"{target!r} is a directory; specify a file name for stdin")
                 run.do("stdin", partial(_put_open, run, sys.stdin.buffer, target, options))
                 continue
-            name = source.rstrip("/").rpartition("/")[2]
+            name = path_rules.from_local(source).rstrip("/").rpartition("/")[2]
             has_name = name not in ("", ".", "..")
             own = path_rules.join(target, name) if is_directory and has_name else target
             with run.failures.catch():
@@ -281,6 +284,7 @@ def _put_open(
             mtime_ms=mtime_ms,
             attributes=attributes,
             progress=run.advance,
+            sparse=not options.is_dense,
         )
     except AlreadyExists as error:
         if options.force:

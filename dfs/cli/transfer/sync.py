@@ -32,12 +32,13 @@ _REMOTE: Final = re.compile("dfs:|(hdfs|viewfs|webhdfs)://")
 _OTHER_HOST: Final = re.compile("[^/:]+:")  # rsync's HOST:PATH
 
 _RSYNC_FLAGS: Final = (
-    (("-a", "--archive"), "Same as -ptogD: preserve everything below."),
+    (("-a", "--archive"), "Same as -ptogD; does not include -H."),
     (("-p", "--perms"), "Preserve the modes of directories, and copy changes of mode."),
     (("-t", "--times"), "Preserve the times of directories, symbolic links and special files."),
     (("-o", "--owner"), "Preserve owners (root only)."),
     (("-g", "--group"), "Preserve groups; without root, only groups that you belong to."),
     (("-D", "--specials"), "Copy named pipes and sockets. Devices are never copied."),
+    (("-H", "--hard-links"), "Preserve hard links between the copied files."),
     (("-P", "--progress"), "List each change, as -v does, unless -q is given."),
     (("-h", "--human-readable"), "Accepted for rsync compatibility. Without operands, show this help."),
 )
@@ -107,6 +108,7 @@ def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: boo
             is_target_local=not is_upload,
             is_forced=flags["force"],
             specials=flags["archive"] or flags["specials"],
+            hard_links=flags["hard_links"],
             parts_since_ms=int((time.time() - PART_EXPIRY_S) * 1000),
         )
         is_checked = plan_options.deletes and not plan_options.is_forced

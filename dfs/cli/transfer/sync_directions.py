@@ -1,4 +1,4 @@
-"""Execute a sync in either direction: first the content pass, then the attribute pass."""
+"""Execute a sync in either direction: the content pass, the hard link pass and the attribute pass, in that order."""
 
 from __future__ import annotations
 
@@ -6,32 +6,36 @@ import abc
 import contextlib
 import os
 import stat
-from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Generator, Iterator, Mapping
+from functools import cached_property, partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from dfs import paths
 from dfs.cli import output
-from dfs.cli.exit_codes import EXIT_NOT_FOUND, LocalError
+from dfs.cli.exit_codes import EXIT_NOT_FOUND, LocalError, is_fatal
 from dfs.cli.transfer.runner import Run, Workers
 from dfs.cli.transfer.walk import local_child, make_root
 from dfs.client.attributes import attributes_of, creator, set_local
 from dfs.client.local_files import settle
 from dfs.client.packs import PACKED_FILE_SIZE_MAX, PackEvents, PackItem
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
-from dfs.errors import AlreadyExists, DfsError, InvalidName, NotADirectory, NotFound, Unsupported
+from dfs.errors import AlreadyExists, DfsError, InvalidName, LimitExceeded, NotADirectory, NotFound, Unsupported
+from dfs.feature_level import LEVEL_INODES
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind, NewAttributes
 from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
-from dfs.sync.large_files import download_large, has_same_content, time_ms, upload_large
+from dfs.sync.hard_links import HardLinks
+from dfs.sync.large_files import download_large, has_same_content, set_remote_time, upload_large
 from dfs.sync.local_tree import (
     LocalTree,
     WritableDirectories,
     list_local_attributes,
+    list_with_inodes,
     local_attributes,
     set_local_attributes,
+    time_ms,
 )
 from dfs.sync.plan import (
     EMPTY_LISTING,
@@ -43,6 +47,7 @@ from dfs.sync.plan import (
     Protection,
     Step,
     Type,
+    part_name,
     plan_tree,
 )
 from dfs.sync.remote_tree import RemoteAttributes, RemoteTree, list_directory, remote_attributes
@@ -73,20 +78,36 @@ class Direction(abc.ABC):
         self.remote = remote
         self.plan_options = plan_options
         self.options = options
-        self.list_local = LocalTree(local)
-        self.list_remote = RemoteTree(partial(self.client.list_directories, remote), self._list_remote_directory)
+        self.list_local: Callable[[str], Listing] = LocalTree(local)
+        self.list_remote: Callable[[str], Listing] = RemoteTree(
+            partial(self.client.list_directories, remote), self._list_remote_directory
+        )
+        if plan_options.hard_links:  # the compact listings have no inode numbers
+            self.list_local = lambda path: list_with_inodes(self.local_path(path))
+            self.list_remote = partial(self._list_remote_directory, may_have_appends=True)
+        self._hard_links = HardLinks()
+        self._shared: set[str] = set()  # files whose new attributes must not reach their other links in the target
         self._listed: set[str] = set()  # paths that --verbose has printed
         self._unreadable: set[str] = set()  # directories whose listing error has been reported
         self._refused: list[str] = []  # the first attribute change that the target did not permit
 
     def execute(self) -> None:
-        """Run both passes. The first must be complete before the second starts."""
-        for one_pass in (self.copy_content, self.copy_attributes):
+        """Run all passes. Each must be complete before the next starts."""
+        self._run_passes(self.copy_content)
+        if self._shared:
+            self._run_passes(self._copy_shared)
+        if self._refused:
+            self.run.skip(f"warning: some attributes were not preserved; first error: {self._refused[0]}")
+
+    def _run_passes(self, content_pass: Callable[[], None]) -> None:
+        for one_pass in (content_pass, self._make_hard_links, self.copy_attributes):
             with Workers(self.run.failed) as self.run.workers:
                 one_pass()
                 self.run.workers.finish()
-        if self._refused:
-            self.run.skip(f"warning: some attributes were not preserved; first error: {self._refused[0]}")
+
+    @cached_property
+    def feature_level(self) -> int:
+        return self.client.cluster_status().level
 
     @abc.abstractmethod
     def copy_content(self) -> None:
@@ -97,8 +118,8 @@ class Direction(abc.ABC):
         """Set the attributes that the options preserve."""
 
     @abc.abstractmethod
-    def send(self, path: str, size: int) -> None:
-        """Transfer one file outside a batch."""
+    def send(self, path: str, size: int) -> int:
+        """Transfer one file outside a batch and return its size. Other hard links in the target do not change."""
 
     @abc.abstractmethod
     def make(self, step: Step) -> None:
@@ -109,6 +130,14 @@ class Direction(abc.ABC):
         """Create or replace a symbolic link."""
 
     @abc.abstractmethod
+    def hard_link(self, primary: str, step: Step) -> None:
+        """Make the step's path another name of `primary` in the target, replacing an existing file atomically."""
+
+    @abc.abstractmethod
+    def link_count(self, path: str) -> int:
+        """Return the number of hard links of a file in the target."""
+
+    @abc.abstractmethod
     def make_special(self, step: Step) -> None:
         """Create a named pipe or a socket."""
 
@@ -117,8 +146,8 @@ class Direction(abc.ABC):
         """Remove an entry from the target, recursively. `is_part`: it is an expired partial file."""
 
     @abc.abstractmethod
-    def set_time(self, path: str, time_ms: int) -> None:
-        """Set the modification time of a file in the target."""
+    def set_time(self, step: Step) -> None:
+        """Copy the modification time of a file to the target."""
 
     @abc.abstractmethod
     def set_attributes(self, update: Update) -> None:
@@ -139,8 +168,13 @@ class Direction(abc.ABC):
         """Return the cluster path for a path relative to the root."""
         return paths.join(self.remote, path) if path else self.remote
 
+    def local_path(self, path: str) -> Path:
+        """Return the local path for a path relative to the root."""
+        return self.local / paths.to_local(path)
+
     def _list_remote_directory(self, path: str, may_have_appends: bool) -> Listing:
-        return list_directory(self.client, self.remote_path(path), may_have_appends=may_have_appends)
+        directory, with_inodes = self.remote_path(path), self.plan_options.hard_links
+        return list_directory(self.client, directory, may_have_appends=may_have_appends, with_inodes=with_inodes)
 
     # --- the content pass
 
@@ -165,29 +199,54 @@ class Direction(abc.ABC):
                 return None
 
         listers = partial(listed, list_source), partial(listed, list_target)
+        steps = plan_tree(*listers, self.plan_options, protection, self.options.check_roots)
         failed_prefix = "/"  # a directory that could not be created: a symbolic link out of the tree may have its name
-        for step in plan_tree(*listers, self.plan_options, protection, self.options.check_roots):
-            if step.path.startswith(failed_prefix):
+        for step in steps:
+            if step.path.startswith(failed_prefix) or self._hard_links.hold(step):
                 continue
-            self.report(step)
-            if step.action in (Action.SKIP, Action.KEEP, Action.CONFLICT):
-                continue
-            if not self.options.is_dry:
-                self.prepare_parent(step.path)
-            if step.action is Action.COMPARE:
-                self.run.do(step.path, partial(self.compare, step))
-            elif self.options.is_dry:
-                continue
-            elif not self.prepare(step):
+            if not (yield from self._start(step)):
                 failed_prefix = f"{step.path}/"
-            elif step.action in (Action.ADD, Action.REPLACE):
-                if step.entry.type is not Type.FILE:
-                    create = self.link if step.entry.type is Type.LINK else self.make_special
-                    self.run.do(step.path, partial(create, step))
-                elif step.entry.size > self.plan_options.part_size:
-                    self.submit(step.path, step.entry.size)
-                else:
-                    yield step
+        for step in self._hard_links.primaries():
+            yield from self._start(step)
+
+    def _start(self, step: Step) -> Generator[Step, None, bool]:
+        """Execute or queue one step, or yield it if it is a small file; return False if its preparation failed."""
+        self.report(step)
+        if step.action in (Action.SKIP, Action.KEEP, Action.CONFLICT):
+            return True
+        if step.action is Action.UNCHANGED:
+            self._hard_links.record(step.path, is_replaced=False)
+            return True
+        if not self.options.is_dry:
+            self.prepare_parent(step.path)
+        if step.action is Action.COMPARE:
+            self.run.do(step.path, partial(self.compare, step))
+        elif self.options.is_dry:
+            self._hard_links.record(step.path, is_replaced=True)
+        elif not self.prepare(step):
+            return False
+        elif step.action in (Action.ADD, Action.REPLACE):
+            if step.entry.type is Type.FILE and step.entry.size <= self.plan_options.part_size:
+                yield step
+            else:
+                self.run.do(step.path, partial(self._create, step))
+        return True
+
+    def _create(self, step: Step) -> None:
+        if step.entry.type is Type.FILE:
+            self._transfer(step.path, step.entry.size)
+        elif step.entry.type is Type.LINK:
+            self.link(step)
+        else:
+            self.make_special(step)
+
+    def _transfer(self, path: str, size: int) -> None:
+        self.created(path, self.send(path, size))
+
+    def created(self, path: str, size: int = 0) -> None:
+        """Count an entry that was created or replaced in the target."""
+        self.run.tally.add(files=1, size=size)
+        self._hard_links.record(path, is_replaced=True)
 
     def report(self, step: Step) -> None:
         """Print a step if requested. Count skipped entries, and in a dry run the planned changes."""
@@ -203,6 +262,10 @@ class Direction(abc.ABC):
                 self.run.skip(f"{step.path}: not deleted: {step.reason}")
         elif step.action is Action.CONFLICT:
             self.run.failed(step.path, LocalError(f"cannot replace {step.path!r}: {step.reason}"))
+        elif step.action is Action.HARD_LINK:
+            self._print(step.action.value, step.path, is_directory=False)
+            if self.options.is_dry:
+                tally.add(files=1, removed=step.old is not None)
         elif is_file or step.action in (Action.MAKE, Action.REMOVE):
             is_directory = Type.DIRECTORY in (step.entry.type, step.old.type if step.old else None)
             self._print(step.action.value, step.path, is_directory=is_directory)
@@ -237,16 +300,48 @@ class Direction(abc.ABC):
 
     def submit(self, path: str, size: int) -> None:
         """Queue the transfer of one file."""
-        self.run.do(path, partial(self.send, path, size))
+        self.run.do(path, partial(self._transfer, path, size))
 
     def compare(self, step: Step) -> None:
         """Transfer a file of equal size if its content differs; otherwise copy only its time."""
-        if not has_same_content(self.client, self.remote_path(step.path), self.local / step.path):
+        if not has_same_content(self.client, self.remote_path(step.path), self.local_path(step.path)):
             self.report(step._replace(action=Action.REPLACE))
-            if not self.options.is_dry:
+            if self.options.is_dry:
+                self._hard_links.record(step.path, is_replaced=True)
+            else:
+                self._transfer(step.path, step.entry.size)
+            return
+        # A new time must not reach hard links that exist only in the target, so such a file is copied instead.
+        is_replaced = not step.has_same_time and self.link_count(step.path) > self._hard_links.existing_count(step)
+        if not step.has_same_time and not self.options.is_dry:
+            if is_replaced:
                 self.send(step.path, step.entry.size)
-        elif not step.has_same_time and not self.options.is_dry:
-            self.set_time(step.path, step.entry.time_ms)
+            else:
+                self.set_time(step)
+        self._hard_links.record(step.path, is_replaced=is_replaced)
+
+    # --- the hard link pass
+
+    def _make_hard_links(self) -> None:
+        for primary, step in self._hard_links.take_links():
+            if self._shared:  # a repeated pass: the name has already been reported and prepared
+                step = step._replace(action=Action.UNCHANGED, old=None)  # noqa: PLW2901
+            else:
+                self.report(step._replace(action=Action.HARD_LINK))
+            if not self.options.is_dry:
+                self.prepare_parent(step.path)
+                if self.prepare(step):
+                    self.run.do(step.path, partial(self._link_or_copy, primary, step))
+
+    def _link_or_copy(self, primary: str, step: Step) -> None:
+        """Create a hard link. If the target refuses it, copy the data and still report the error."""
+        try:
+            self.hard_link(primary, step)
+        except (OSError, LimitExceeded) as error:
+            if step.action is not Action.UNCHANGED and not is_fatal(error):
+                self._create(step)
+            raise
+        self.run.tally.add(files=not self._shared)
 
     # --- the attribute pass
 
@@ -263,14 +358,35 @@ class Direction(abc.ABC):
             if self.options.is_dry:  # the target was not created
                 return
             raise
-        local = partial(self._list_attributes, lambda path: list_local_attributes(self.local / path))
+        local = partial(self._list_attributes, lambda path: list_local_attributes(self.local_path(path)))
         remote = partial(self._list_attributes, RemoteAttributes(self.client, self.remote))
         sides = ((local_root, remote_root), local, remote) if is_upload else ((remote_root, local_root), remote, local)
-        for update in plan_attributes(*sides, self.options.preserve, self.plan_options.rules):
-            if update.changes != NewAttributes(mtime_us=update.changes.mtime_us):  # a time alone is not worth a line
+        preserve = self.options.preserve
+        preserve = preserve._replace(nanoseconds=preserve.times and self.feature_level >= LEVEL_INODES)
+        for update in plan_attributes(*sides, preserve, self.plan_options.rules):
+            changes, names = update.changes, self._hard_links.names(update.path)
+            if (changes.mode, changes.uid, changes.gid) != (None, None, None):  # a time alone is not worth a line
                 self._print("attrs", update.path, is_directory=update.is_directory)
-            if not self.options.is_dry:
+            if self.options.is_dry:
+                continue
+            if update.link_count > len(names):
+                self._shared.add(names[0])
+            else:
                 yield partial(self._update, update)
+
+    def _copy_shared(self) -> None:
+        """Replace the files whose attributes differ and that have further hard links in the target, as in a backup."""
+
+        def replace(path: str) -> None:
+            self.send(path, 0)
+            self._hard_links.record(path, is_replaced=True)
+
+        for path in sorted(self._shared):
+            if reason := self.protection(path, Type.FILE):
+                self.report(Step(Action.CONFLICT, path, reason=reason))
+                continue
+            self.prepare_parent(path)
+            self.run.do(path, partial(replace, path))
 
     def _list_attributes(self, lister: ListAttributes, path: str) -> Mapping[str, Attributes]:
         try:
@@ -302,6 +418,11 @@ class Upload(Direction):
             raise LocalError(f"{str(self.local)!r} does not exist", EXIT_NOT_FOUND)
         if not self.local.is_dir():
             raise LocalError(f"{str(self.local)!r} is a file; use `dfs put`", EXIT_NOT_FOUND)
+        if self.plan_options.hard_links and self.feature_level < LEVEL_INODES:
+            raise Unsupported(
+                f"-H requires feature level {LEVEL_INODES}; omit it, or upgrade all nodes and run "
+                "`dfs admin finish-upgrade`"
+            )
         if not self.options.is_dry:
             with contextlib.suppress(AlreadyExists):  # `make_root` explains that the target is a file
                 self._make_private("")
@@ -320,20 +441,20 @@ class Upload(Direction):
             if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms == TIME_MS_MIN:
                 self.submit(step.path, step.entry.size)
             else:
-                yield PackItem(self.local / step.path, self.remote_path(step.path))
+                yield PackItem(self.local_path(step.path), self.remote_path(step.path))
 
     def _relative(self, item: PackItem) -> str:
         return item.path.removeprefix(self.remote).lstrip("/")
 
-    def _uploaded(self, _item: PackItem, size: int) -> None:
-        self.run.tally.add(files=1, size=size)
+    def _uploaded(self, item: PackItem, size: int) -> None:
+        self.created(self._relative(item), size)
         self.run.advance(size)
 
     def _failed(self, item: PackItem, error: DfsError) -> None:
         self.run.failed(str(item.source), error)
 
-    def send(self, path: str, size: int) -> None:  # noqa: ARG002 - the file may have changed since it was listed
-        source, target = self.local / path, self.remote_path(path)
+    def send(self, path: str, size: int) -> int:  # noqa: ARG002 - the file may have changed since it was listed
+        source, target = self.local_path(path), self.remote_path(path)
         status = source.stat()
         entry = Entry(Type.FILE, status.st_size, time_ms(status))
         if entry.size > self.plan_options.part_size:
@@ -348,7 +469,7 @@ class Upload(Direction):
                 attributes=attributes_of(status),
                 progress=self.run.advance,
             )
-        self.run.tally.add(files=1, size=entry.size)
+        return entry.size
 
     def link(self, step: Step) -> None:
         link = self.remote_path(step.path)
@@ -359,13 +480,25 @@ class Upload(Direction):
         except NotFound:  # the parent is created implicitly by files that are still in flight
             self.client.make_directory(paths.parent(link), parents=True)
             self.client.symlink(step.entry.link, link)
-        self.run.tally.add(files=1)
+        self.created(step.path)
+
+    def hard_link(self, primary: str, step: Step) -> None:
+        path = self.remote_path(step.path)
+        link = partial(self.client.link, self.remote_path(primary), path, follow_symlinks=False, overwrite=True)
+        try:
+            link()
+        except NotFound:  # the directory contains only hard links, so no upload has created it
+            self.client.make_directory(paths.parent(path), parents=True)
+            link()
+
+    def link_count(self, path: str) -> int:
+        return self.client.lstat(self.remote_path(path)).link_count
 
     def make_special(self, step: Step) -> None:
-        mode = _SPECIAL_TYPES[step.entry.type] | stat.S_IMODE((self.local / step.path).lstat().st_mode)
+        mode = _SPECIAL_TYPES[step.entry.type] | stat.S_IMODE(self.local_path(step.path).lstat().st_mode)
         attributes = NewAttributes(mode=mode, creator=creator().creator)
         self.client.create_file(self.remote_path(step.path), attributes, parents=True)
-        self.run.tally.add(files=1)
+        self.created(step.path)
 
     def make(self, step: Step) -> None:
         if not self._make_private(step.path) and step.is_empty:  # other directories are created with their files
@@ -375,20 +508,20 @@ class Upload(Direction):
         """Create a private directory with its mode, so that mounts never expose its files; return whether it is one."""
         if not self.options.preserve.modes:
             return False
-        mode = stat.S_IMODE((self.local / path).stat().st_mode)
+        mode = stat.S_IMODE(self.local_path(path).stat().st_mode)
         if mode & _PUBLIC_DIRECTORY == _PUBLIC_DIRECTORY:
             return False
         self.client.make_directory(self.remote_path(path), parents=True, attributes=NewAttributes(mode=mode))
         return True
 
     def has_source(self, path: str) -> bool:
-        return os.path.lexists(self.local / path)
+        return os.path.lexists(self.local_path(path))
 
     def remove(self, path: str, old: Entry, *, is_part: bool) -> None:
         self.client.delete(self.remote_path(path), recursive=old.type is Type.DIRECTORY, skip_trash=is_part)
 
-    def set_time(self, path: str, time_ms: int) -> None:
-        self.client.touch(self.remote_path(path), mtime_ms=time_ms, no_create=True)
+    def set_time(self, step: Step) -> None:
+        set_remote_time(self.client, self.remote_path(step.path), self.local_path(step.path), step.entry)
 
     def set_attributes(self, update: Update) -> None:
         self.client.set_attributes(self.remote_path(update.path), update.changes, follow_symlinks=not update.path)
@@ -432,13 +565,18 @@ class Download(Direction):
         if not self._is_valid_name(path):
             return "the cluster cannot store its name"
         access = {Type.FILE: os.R_OK, Type.DIRECTORY: os.R_OK | os.X_OK}.get(kind)
-        if access is not None and not os.access(self.local / path, access) and os.path.lexists(self.local / path):
+        if (
+            access is not None
+            and not os.access(self.local_path(path), access)
+            and os.path.lexists(self.local_path(path))
+        ):
             return "it is not readable, so an upload cannot copy it"
         return super().protection(path, kind)
 
     def _is_valid_name(self, path: str) -> bool:
         try:
-            return paths.split(self.remote_path(path))[-1] != paths.SNAPSHOTS
+            has_escapes = path.isascii() or self.feature_level >= LEVEL_INODES
+            return paths.split(self.remote_path(path), has_escapes)[-1] != paths.SNAPSHOTS
         except InvalidName:
             return False
 
@@ -456,7 +594,7 @@ class Download(Direction):
                 if step.path == file.path:
                     if is_packable(file):
                         with self.run.failures.catch():  # the name may be invalid on this machine
-                            items.append(UnpackItem(file, self.remote_path(file.path), self._local_path(file.path)))
+                            items.append(UnpackItem(file, self.remote_path(file.path), self._checked_path(file.path)))
                     else:
                         self.submit(step.path, step.entry.size)
                     step = next(steps, None)
@@ -466,40 +604,54 @@ class Download(Direction):
         for remaining in chain(() if step is None else (step,), steps):
             self.submit(remaining.path, remaining.entry.size)
 
-    def _local_path(self, path: str) -> Path:
+    def _checked_path(self, path: str) -> Path:
         directory, _, name = path.rpartition("/")
-        return local_child(self.local / directory, name)
+        return local_child(self.local_path(directory), name)
 
     def _downloaded(self, item: UnpackItem) -> None:
         try:
             set_local(item.target, item.file)
         except OSError as error:  # removed concurrently, or the file system does not store times
             self.run.failed(item.path, error)
-        self.run.tally.add(files=1, size=item.file.size)
+        self.created(item.file.path, item.file.size)
         self.run.advance(item.file.size)
 
     def _failed(self, item: UnpackItem, error: DfsError) -> None:
         self.run.failed(item.path, error)
 
-    def send(self, path: str, size: int) -> None:
-        source, target = self.remote_path(path), self._local_path(path)
+    def send(self, path: str, size: int) -> int:
+        source, target = self.remote_path(path), self._checked_path(path)
         if size > self.plan_options.part_size:
             status = download_large(self.client, source, target, self.run.advance)
         else:
             status = self.client.get(source, target, overwrite=True, progress=self.run.advance)
             settle(target)
             set_local(target, status)
-        self.run.tally.add(files=1, size=status.size)
+        return status.size
 
     def link(self, step: Step) -> None:
-        target = self._local_path(step.path)
+        target = self._checked_path(step.path)
         if step.action is Action.REPLACE and target.is_symlink():  # a file that has replaced the link is not removed
             target.unlink()
-        target.symlink_to(step.entry.link)
-        self.run.tally.add(files=1)
+        target.symlink_to(paths.to_local(step.entry.link))
+        self.created(step.path)
+
+    def hard_link(self, primary: str, step: Step) -> None:
+        target = self._checked_path(step.path)
+        name = part_name(paths.basename(step.path), step.entry, "link")  # a later sync removes a leftover
+        temporary = target.with_name(paths.to_local(name))
+        temporary.unlink(missing_ok=True)
+        os.link(self.local_path(primary), temporary, follow_symlinks=False)
+        try:
+            temporary.replace(target)
+        finally:
+            temporary.unlink(missing_ok=True)  # rename(2) does nothing if both names are already the same file
+
+    def link_count(self, path: str) -> int:
+        return self.local_path(path).lstat().st_nlink
 
     def make_special(self, step: Step) -> None:
-        target, mode = self._local_path(step.path), stat.S_IMODE(self.client.lstat(self.remote_path(step.path)).mode)
+        target, mode = self._checked_path(step.path), stat.S_IMODE(self.client.lstat(self.remote_path(step.path)).mode)
         if step.entry.type is Type.PIPE:
             os.mkfifo(target, mode)
         else:
@@ -511,10 +663,10 @@ class Download(Direction):
                 self.run.tally.add(skipped=1)  # macOS creates sockets only with bind(2)
                 self.run.skip(f"{step.path}: skipped: this system cannot create a socket file")
                 return
-        self.run.tally.add(files=1)
+        self.created(step.path)
 
     def make(self, step: Step) -> None:
-        self._local_path(step.path).mkdir(self._initial_mode(step.path), exist_ok=True)
+        self._checked_path(step.path).mkdir(self._initial_mode(step.path), exist_ok=True)
 
     def _initial_mode(self, path: str) -> int:
         """Return the mode for a new directory: writable until the attribute pass, and private if the source is."""
@@ -523,17 +675,20 @@ class Download(Direction):
         return stat.S_IMODE(self.client.stat(self.remote_path(path)).mode) | stat.S_IRWXU
 
     def prepare_parent(self, path: str) -> None:
-        self._writable.add((self.local / path).parent)
+        self._writable.add(self.local_path(path).parent)
 
     def remove(self, path: str, old: Entry, *, is_part: bool) -> None:  # noqa: ARG002 - there is no local trash
         if old.type is Type.DIRECTORY:
-            self._writable.remove_tree(self.local / path)
+            self._writable.remove_tree(self.local_path(path))
         else:
-            (self.local / path).unlink()
+            self.local_path(path).unlink()
 
-    def set_time(self, path: str, time_ms: int) -> None:
-        os.utime(self.local / path, ns=(time_ms * 1_000_000,) * 2)
+    def set_time(self, step: Step) -> None:
+        time_ns = self.client.stat(self.remote_path(step.path)).mtime_ns
+        if max(TIME_MS_MIN, time_ns // 1_000_000) != step.entry.time_ms:  # changed since it was compared
+            time_ns = step.entry.time_ms * 1_000_000
+        os.utime(self.local_path(step.path), ns=(time_ns, time_ns))
 
     def set_attributes(self, update: Update) -> None:
         # The root may be a symbolic link that the user named.
-        set_local_attributes(self.local / update.path if update.path else self.local.resolve(), update.changes)
+        set_local_attributes(self.local_path(update.path) if update.path else self.local.resolve(), update.changes)

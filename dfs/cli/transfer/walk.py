@@ -69,7 +69,7 @@ def local_entries(run: Run, root: Path, target: str, rules: Rules) -> Iterator[L
         below: list[tuple[Path, str]] = []
         has_files = False
         for entry in entries:
-            path, child = Path(entry.path), paths.join(remote, entry.name)
+            path, child = Path(entry.path), paths.join(remote, paths.from_local(entry.name))
             if rules and rules.excludes(child[top:], is_directory=entry.is_dir(follow_symlinks=False)):
                 continue
             if entry.is_dir(follow_symlinks=False):
@@ -126,7 +126,7 @@ def remote_pages(run: Run, root: str, target: Path, rules: Rules) -> Iterator[tu
             path = paths.join(root, file.path)
             try:
                 parent, _, name = file.path.rpartition("/")
-                local = local_child(target / parent, name)
+                local = local_child(target / paths.to_local(parent), name)
             except LocalError as error:
                 run.failed(path, error)
                 skipped = f"{file.path}/"
@@ -139,10 +139,10 @@ def remote_pages(run: Run, root: str, target: Path, rules: Rules) -> Iterator[tu
 
 
 def local_child(directory: Path, name: str) -> Path:
-    """Return the local path of `name` in `directory`; raise `LocalError` if the name would escape it."""
+    """Return the local path of the cluster name `name` in `directory`; raise `LocalError` if it would escape."""
     if name in ("", ".", "..") or "/" in name or "\0" in name or os.sep in name:
         raise LocalError(f"skipped the name {name!r}: it would escape the target directory")
-    return directory / name
+    return directory / paths.to_local(name)
 
 
 def _make_local(run: Run, path: str, target: Path) -> bool:

@@ -118,11 +118,11 @@ def test_directory_replaces_file_only_with_delete(run: Run, photos: Path, client
     assert client.exists("/p/2026/dog.jpg")
 
 
-def test_invalid_names_are_reported(run: Run, photos: Path, client: MemoryClient) -> None:
+def test_non_utf8_names_are_stored(run: Run, photos: Path, client: MemoryClient) -> None:
     (photos / os.fsdecode(b"caf\xe9")).touch()
     result = run("sync", photos, "dfs:/p")
-    assert result.exit_code == 1
-    assert "caf\\udce9" in result.stderr
+    assert result.exit_code == 0
+    assert client.exists("/p/caf\U0010fee9")
     assert client.exists("/p/cat.jpg")
 
 

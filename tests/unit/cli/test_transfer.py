@@ -218,14 +218,14 @@ def test_put_keeps_times_and_replication_when_asked(client: MemoryClient, run: R
     assert (tmp_path / "back").stat().st_mtime == 1000
 
 
-def test_put_of_a_non_utf8_name_fails_only_that_file(client: MemoryClient, run: Run, tmp_path: Path) -> None:
+def test_put_stores_a_non_utf8_name(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     root = tmp_path / "t"
     root.mkdir()
     (root / "fine").write_bytes(b"1")
     (root / os.fsdecode(b"bad\xff")).write_bytes(b"2")
     result = run("put", "-r", root, "/")
-    assert result.exit_code == 1
-    assert "not valid Unicode" in result.stderr
+    assert result.exit_code == 0
+    assert client.exists("/t/bad\U0010feff")
     assert client.exists("/t/fine")
 
 
