@@ -23,7 +23,9 @@ from dfs.checksum import crc32c
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
+from dfs.client.attributes import with_mtime
 from dfs.net.parts import NewAttributes
+from dfs.paths import from_local, to_local
 from dfs.sync.patterns import Rule, Rules
 from tests.differential.differences import intended, seeds
 from tests.support.in_process.cluster import MemoryCluster
@@ -32,7 +34,7 @@ pytestmark = pytest.mark.skipif(shutil.which("rsync") is None, reason="rsync is 
 
 CHUNK_SIZE = 256 * 1024
 NAMES = ("a", "b", "ab", "a.log", "cache", "2024", "x [1]", "#a#", "a?", "a*", "a\\b", "- a", "!", "-", "]", "A", ".h")
-UNICODE_NAMES = ("é", "new\nline")
+UNICODE_NAMES = ("é", "new\nline", os.fsdecode(b"caf\xe9"), os.fsdecode(b"\xff\xfe"), "\U0010fee9", "\U0010ffff")
 WILDCARDS = (
     "*",
     "*",
@@ -64,7 +66,8 @@ class Node(NamedTuple):
     mode: int | None
     uid: int | None
     gid: int | None
-    mtime_ms: int | None
+    mtime_ns: int | None
+    first_name: str = ""  # of a file with several hard links: the smallest of its paths
 
 
 Tree = dict[str, Node]  # by relative path; "" is the root
@@ -73,10 +76,10 @@ Tree = dict[str, Node]  # by relative path; "" is the root
 class Case:
     """A source tree, a target tree that is an edited copy of it, and the options."""
 
-    def __init__(self, seed: int, owners: list[tuple[int, int]]) -> None:
+    def __init__(self, seed: int, owners: list[tuple[int, int]], flags: str = "") -> None:
         self.rng = rng = random.Random(seed)
         self.owners = owners
-        flags = rng.choice(FLAG_SETS)
+        flags = flags or rng.choice(FLAG_SETS)
         self.letters = set("ptogD" if "a" in flags else flags)
         self.deletes = rng.random() < 0.6
         self.options = [flags, *["--delete"] * self.deletes, *["-c"] * (rng.random() < 0.4)]
@@ -96,14 +99,14 @@ class Case:
         if kind == stat.S_IFREG:
             content = self.content(rng.choice((0, 1, 8, 8, 8, 100, 5000) * 6 + (CHUNK_SIZE + 1,)))
         elif kind == stat.S_IFLNK:
-            content = rng.choice((b"a", b"cache", b"nowhere/\xc3\xa9", b"."))
+            content = rng.choice((b"a", b"cache", b"nowhere/\xc3\xa9", b".", b"caf\xe9"))
         mode = 0o777 if kind == stat.S_IFLNK else rng.choice(modes)
-        return Node(kind, content, mode, *rng.choice(self.owners), self.time_ms())
+        return Node(kind, content, mode, *rng.choice(self.owners), self.time_ns())
 
-    def time_ms(self) -> int:
+    def time_ns(self) -> int:
         """Return a time that differs from the others by whole seconds, the resolution at which rsync compares."""
         assert intended("sync-time-resolution")
-        return self.rng.randrange(10**9, 16 * 10**8) * 1000 + 250
+        return self.rng.randrange(10**9, 16 * 10**8) * 10**9 + 250_123_456
 
     def content(self, size: int) -> bytes:
         """Return random bytes. Like many file formats, some end with their own checksum."""
@@ -114,7 +117,6 @@ class Case:
 
     def kind(self, *, with_specials: bool) -> int:
         assert intended("sync-devices")
-        assert intended("sync-hard-links")
         kinds = [stat.S_IFREG] * 8 + [stat.S_IFDIR] * 5 + [stat.S_IFLNK] * 2
         return self.rng.choice(kinds + [stat.S_IFIFO, stat.S_IFSOCK] * with_specials)
 
@@ -145,9 +147,9 @@ class Case:
                 other = node
             content = self.content(len(node.content)) if node.kind == stat.S_IFREG else other.content
             edited = {
-                "data": node._replace(content=content, mtime_ms=other.mtime_ms),
+                "data": node._replace(content=content, mtime_ns=other.mtime_ns),
                 "hidden": node._replace(content=content),  # only -c notices this edit of a file
-                "time": node._replace(mtime_ms=other.mtime_ms),
+                "time": node._replace(mtime_ns=other.mtime_ns),
                 "mode": node._replace(mode=other.mode),
                 "owner": node._replace(uid=other.uid, gid=other.gid),
                 "new": other,
@@ -182,17 +184,46 @@ class Case:
         for path, node in tree.items():
             old, new = self.target.get(path), reference.get(path)
             is_kept = old is not None and new is not None and old[:2] == new[:2]
-            is_kept = is_kept and (node.kind != stat.S_IFREG or old.mtime_ms == new.mtime_ms)
+            is_kept = is_kept and (node.kind != stat.S_IFREG or old.mtime_ns == new.mtime_ns)
             result[path] = node._replace(
                 mode=node.mode if "p" in self.letters or is_kept else None,
                 uid=node.uid if "o" in self.letters or is_kept else None,
                 gid=node.gid if "g" in self.letters or is_kept else None,
                 # A directory that exists only in the target gets the current time when entries are deleted from it.
-                mtime_ms=node.mtime_ms
-                if node.kind == stat.S_IFREG or ("t" in self.letters and (node.mtime_ms or 0) < 16 * 10**11 + 1000)
+                mtime_ns=node.mtime_ns
+                if node.kind == stat.S_IFREG or ("t" in self.letters and (node.mtime_ns or 0) < 16 * 10**17 + 10**9)
                 else None,
             )
         return result
+
+
+class HardLinkCase(Case):
+    """A case for -aH: some files have several names, and the target has a random subset of those links."""
+
+    def __init__(self, seed: int, owners: list[tuple[int, int]]) -> None:
+        super().__init__(seed, owners, "-aH")
+        rng, paths = self.rng, sorted(path for path, node in self.source.items() if node.kind != stat.S_IFDIR)
+        directories = sorted(path for path, node in self.source.items() if node.kind == stat.S_IFDIR)
+        for number, path in enumerate(rng.sample(paths, rng.randint(len(paths) // 2, len(paths)))):
+            names = [f"{rng.choice(directories)}/{letter}{number}.link".lstrip("/") for letter in "Acz"]
+            names = [path, *rng.sample(names, rng.randint(1, 3))]
+            node = self.source[path]
+            self.source |= dict.fromkeys(names, node._replace(first_name=min(names)))
+            old = self.target.get(path)
+            if old is None or old.kind == stat.S_IFDIR:
+                continue
+            if old.mtime_ns == node.mtime_ns:  # the result of an undetectable edit depends on which name is kept
+                old = self.target[path] = old._replace(content=node.content)
+            # Target links that the source lacks are tested separately.
+            assert intended("sync-linked-target")
+            parents = {name: self.target.get(name.rpartition("/")[0]) for name in names[1:]}
+            present = [name for name, parent in parents.items() if parent and parent.kind == stat.S_IFDIR]
+            self.target |= {
+                name: rng.choice((old, node, self.node(node.kind))) for name in present if rng.random() < 0.7
+            }
+            linked = [path, *(name for name in present if rng.random() < 0.5)]
+            if len(linked) > 1 and not self.rules:
+                self.target |= dict.fromkeys(linked, old._replace(first_name=min(linked)))
 
 
 def random_class(rng: random.Random) -> str:
@@ -230,7 +261,9 @@ def random_rule(rng: random.Random) -> Rule:
 
 def write_local(root: Path, tree: Tree) -> None:
     for path, node in sorted(tree.items()):
-        if node.kind == stat.S_IFDIR:
+        if node.first_name not in ("", path):
+            os.link(root / node.first_name, root / path, follow_symlinks=False)
+        elif node.kind == stat.S_IFDIR:
             (root / path).mkdir()
         elif node.kind == stat.S_IFREG:
             (root / path).write_bytes(node.content)
@@ -242,11 +275,11 @@ def write_local(root: Path, tree: Tree) -> None:
         os.chown(root / path, node.uid, node.gid, follow_symlinks=False)
         if node.kind != stat.S_IFLNK:
             (root / path).chmod(node.mode)
-        os.utime(root / path, ns=(node.mtime_ms * 10**6,) * 2, follow_symlinks=False)
+        os.utime(root / path, ns=(node.mtime_ns,) * 2, follow_symlinks=False)
 
 
 def read_local(root: Path) -> Tree:
-    tree = {}
+    tree, inodes = {}, {}
     pending = [root] if root.exists() else []
     while pending:
         path = pending.pop()
@@ -256,33 +289,45 @@ def read_local(root: Path) -> Tree:
             pending += path.iterdir()
         elif kind in (stat.S_IFREG, stat.S_IFLNK):
             content = path.read_bytes() if kind == stat.S_IFREG else os.readlink(bytes(path))  # noqa: PTH115
-        attributes = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid, status.st_mtime_ns // 10**6
-        tree["" if path == root else str(path.relative_to(root))] = Node(kind, content, *attributes)
-    return tree
+        attributes = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid, status.st_mtime_ns
+        name = "" if path == root else str(path.relative_to(root))
+        tree[name], inodes[name] = Node(kind, content, *attributes), status.st_ino
+    return with_first_names(tree, inodes)
+
+
+def with_first_names(tree: Tree, inodes: dict[str, int]) -> Tree:
+    names: dict[int, list[str]] = {}
+    for path, inode in inodes.items():
+        names.setdefault(inode, []).append(path)
+    linked = {path: min(group) for group in names.values() if len(group) > 1 for path in group}
+    return {path: node._replace(first_name=linked.get(path, "")) for path, node in tree.items()}
 
 
 def write_remote(client: DfsClient, root: str, tree: Tree) -> None:
     for path, node in sorted(tree.items()):
-        if node.kind == stat.S_IFDIR:
-            client.make_directory(f"{root}/{path}")
+        if node.first_name not in ("", path):
+            client.link(from_local(f"{root}/{node.first_name}"), from_local(f"{root}/{path}"), follow_symlinks=False)
+        elif node.kind == stat.S_IFDIR:
+            client.make_directory(from_local(f"{root}/{path}"))
         elif node.kind == stat.S_IFREG:
-            client.put(node.content, f"{root}/{path}")
+            client.put(node.content, from_local(f"{root}/{path}"))
         elif node.kind == stat.S_IFLNK:
-            client.symlink(os.fsdecode(node.content), f"{root}/{path}")
+            client.symlink(os.fsdecode(node.content), from_local(f"{root}/{path}"))
         else:
-            client.create_file(f"{root}/{path}", NewAttributes(mode=node.kind))
+            client.create_file(from_local(f"{root}/{path}"), NewAttributes(mode=node.kind))
     for path, node in tree.items():
-        attributes = NewAttributes(node.mode, node.uid, node.gid, node.mtime_ms * 1000)
-        client.set_attributes(f"{root}/{path}", attributes, follow_symlinks=False)
+        attributes = with_mtime(NewAttributes(node.mode, node.uid, node.gid), node.mtime_ns)
+        client.set_attributes(from_local(f"{root}/{path}"), attributes, follow_symlinks=False)
 
 
 def read_remote(client: DfsClient, root: str) -> Tree:
-    tree = {}
+    tree, inodes = {}, {}
     for path, status in [(root, client.stat(root)), *client.walk(root)] if client.exists(root) else []:
         content = client.read_file(path)[1] if stat.S_ISREG(status.mode) else status.link
-        attributes = stat.S_IMODE(status.mode), status.uid, status.gid, status.mtime_ms
-        tree[path[len(root) + 1 :]] = Node(stat.S_IFMT(status.mode), content, *attributes)
-    return tree
+        attributes = stat.S_IMODE(status.mode), status.uid, status.gid, status.mtime_ns
+        name = to_local(path[len(root) + 1 :])
+        tree[name], inodes[name] = Node(stat.S_IFMT(status.mode), content, *attributes), status.inode
+    return with_first_names(tree, inodes)
 
 
 # --- the tests
@@ -324,7 +369,18 @@ def rsync(*arguments: str) -> subprocess.CompletedProcess[str]:
 def test_sync_matches_rsync(
     client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
 ) -> None:
-    case, remote = Case(seed, owners), f"/{direction}{seed}"
+    compare_with_rsync(client, directory, Case(seed, owners), f"/{direction}{seed}", direction)
+
+
+@pytest.mark.parametrize("direction", ["upload", "download"])
+@pytest.mark.parametrize("seed", seeds(20))
+def test_hard_links_match_rsync(
+    client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
+) -> None:
+    compare_with_rsync(client, directory, HardLinkCase(seed, owners), f"/links-{direction}{seed}", direction)
+
+
+def compare_with_rsync(client: DfsClient, directory: Path, case: Case, remote: str, direction: str) -> None:
     options = [*case.options, *case.filter_options(directory)]
     write_local(directory / "source", case.source)
     write_local(directory / "expected", case.target)
