@@ -365,7 +365,7 @@ def test_expired_appender_gets_an_error_and_appends_nothing(cluster: MemoryClust
     appender.append(b"one").result(30)
     appender._acknowledged = 7  # as if the appender had expired after a day of inactivity
     outcome = appender.append(b"eight")
-    with pytest.raises(Conflict, match="its last one was 1"):
+    with pytest.raises(Conflict, match="its last record was 1"):
         outcome.result(30)
     assert content(client) == b"one"
     client.rename("/log", "/moved")
