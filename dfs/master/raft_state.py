@@ -61,16 +61,20 @@ from dfs.master.state import (
 from dfs.master.state.attributes import check_new, xattrs_size
 from dfs.master.state.checkpoint import Loader
 from dfs.master.state.chunkmap import ChunkMap
+from dfs.master.state.detached import is_detached
 from dfs.master.state.directory_walk import directories_page
 from dfs.master.state.file_walk import PATHS_SIZE_MAX, WalkPage, entries_after, walk_page
 from dfs.master.state.inline import InlineTable
 from dfs.master.state.inodes import RETIRED
+from dfs.master.state.invariants import check_invariants
 from dfs.master.state.level1_errors import stored_text
-from dfs.master.state.namespace import FIRST_ID, is_detached, status_of, statuses_of
+from dfs.master.state.namespace import FIRST_ID
 from dfs.master.state.nodes import Directory, File, Node
-from dfs.master.state.parts import NODES_MAX, TIME_MAX_MS, StateParts, check_invariants
+from dfs.master.state.parts import NODES_MAX, TIME_MAX_MS, StateParts
+from dfs.master.state.request_paths import followed
 from dfs.master.state.sessions import WriterTable
-from dfs.master.state.symlinks import follow, followed
+from dfs.master.state.statuses import status_of, statuses_of
+from dfs.master.state.symlinks import follow
 from dfs.master.state.tails import TailRecord, TailTable
 from dfs.master.state.views import ChunkView, Extent, ExtentsView, RegisteredServer
 from dfs.net import messages as m
@@ -202,7 +206,7 @@ class MasterState:
         check_new(command)
 
     def followed(self, message: MessageT) -> MessageT:
-        """Return `message` with its paths resolved; see `dfs.master.state.symlinks.followed`."""
+        """Return `message` with its paths resolved; see `dfs.master.state.request_paths.followed`."""
         return followed(self._parts, message)
 
     # --- commands
@@ -463,8 +467,14 @@ class MasterState:
         return self._parts.tails
 
     def room_at(self, path: str) -> tuple[int, str]:
-        """Return the stored bytes left under the tightest quota above `path`, and its directory ("" if none)."""
-        return self._parts.quotas.room(self._parts.namespace.look(path))
+        """Return the stored bytes by which a file can grow, and the directory of the tightest quota ("" if none)."""
+        return self._parts.room_at(path)
+
+    def names_of(self, path: str) -> list[str]:
+        """Return `path`, and the other names of the file at that path if it has hard links."""
+        with suppress(errors.DfsError):
+            return [path, *(alias.path for alias in self._parts.namespace.look(path, with_aliases=True).aliases)]
+        return [path]
 
     def walk_page(self, path: str, after: str, extents_told: int, limit: int) -> WalkPage:
         """Return a page of the files at and below `path`; see dfs.master.state.file_walk."""
@@ -639,8 +649,8 @@ class MasterState:
 
     def _find_indexed(self, inode: int) -> str | None:
         namespace = self._parts.namespace
-        if names := namespace.paths_of(inode):
-            return "" if is_detached(names[0]) else names[0]
+        if (path := namespace.path_of(inode)) is not None:
+            return "" if is_detached(path) else path
         is_retired = namespace.index is not None and (RETIRED, "") in namespace.index.entries(inode)
         return None if is_retired or not inode else ""
 

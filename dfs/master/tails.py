@@ -32,7 +32,7 @@ from dfs.net import messages as m
 from dfs.net.aio_channel import AioChannel
 from dfs.net.auth import ClusterKey, Rights, sign_token
 from dfs.net.parts import FileStatus, Kind
-from dfs.paths import join, shown
+from dfs.paths import is_below, join, shown
 
 CREATE_TIMEOUT_S = 5.0  # for the whole chain to create the tail
 CREATE_TRIES_MAX = 4  # chains tried for one tail
@@ -87,6 +87,9 @@ class TailCoordinator:
                 tail = self._state.tails.at(message.path)
                 if tail is not None and (tail.handle == message.broken or not self._is_chain_healthy(tail)):
                     await self._seal(tail)
+                    if self._state.followed(request) != message:  # a rename was waiting for the seal
+                        continue
+                    self._check_identity(message)
                     tail = None
                 try:
                     tail = tail or await self._begin(message, excluded)
@@ -304,7 +307,7 @@ class TailCoordinator:
 
     async def _wait_free(self, path: str, deadline: Deadline) -> None:
         """Wait while a pending mutation needs the file sealed; new tails would starve the mutation."""
-        while any(path == held or path.startswith(held.rstrip("/") + "/") for held in self._held):
+        while self._held and any(is_below(name, held) for name in self._state.names_of(path) for held in self._held):
             deadline.check("waiting for a pending change to the file")
             await asyncio.sleep(HELD_PAUSE_S)
 
@@ -367,7 +370,7 @@ class TailCoordinator:
                 raise  # the quota on the number of entries is exceeded
             return None  # another writer used the space in the meantime
         log.info("tail_opened", path=message.path, handle=handle, base=base, servers=len(chain))
-        return self._state.tails.at(message.path)
+        return self._state.tails.of_handle(handle)
 
     async def _allowed_size(self, message: m.OpenTail, replication: int, chunk_size: int) -> int:
         """Return the maximum size of a new tail under all quotas; raise `QuotaExceeded`.

@@ -12,6 +12,7 @@ from dfs.master.state.content_commands import (
     check_content,
     check_replication,
     commit_many,
+    costly_files,
     require_extents,
     resolve_file,
 )
@@ -34,9 +35,10 @@ def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitMan
     growth: list[Growth] = []
     updated: set[int] = set()  # inodes with hard links that are updated in place
     made: set[str] = set()  # parent directories that this call will create
-    for file in command.files:
+    costly = costly_files(parts, command)
+    for index, file in enumerate(command.files):
         modification_us(parts, file.mtime_ms, file.attributes)
-        resolved = resolve_file(parts, command, file.path, file.version)
+        resolved = resolve_file(parts, command, file.path, file.version, is_costly=index in costly)
         attributes_at(resolved, replication, file.attributes)
         if resolved.aliases and resolved.node is not None and not resolved.breaks_link:
             if resolved.node.inode in updated:

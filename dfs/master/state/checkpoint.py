@@ -545,7 +545,9 @@ class Loader:
         )
         self.parts.has_links |= bool(full.link)
         mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)
-        return File(row.inode, version, mtime_us, full.ctime_us or mtime_us, attributes, size, packed)
+        file = File(row.inode, version, mtime_us, full.ctime_us or mtime_us, attributes, size, packed)
+        file.hole_size = extents.hole_size(packed)
+        return file
 
     def _directory(self, full: dumped.FullNodeRow) -> Directory:
         row = full.node

@@ -6,7 +6,7 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from dfs.errors import (
@@ -25,11 +25,12 @@ from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.master.state import extents as packing
 from dfs.master.state.attributes import Attributes, changed, new_file, with_replication
 from dfs.master.state.chunkmap import CHUNK_LENGTH_MAX
+from dfs.master.state.detached import is_detached
 from dfs.master.state.extents import Packable
 from dfs.master.state.inline import CONTENT_SIZE_MAX, MEMORY_MAX
 from dfs.master.state.level1_errors import stored_text
-from dfs.master.state.namespace import ResolvedPath, files_below, is_detached
-from dfs.master.state.nodes import NANOSECONDS, Directory, File, node_below, stored_size_of
+from dfs.master.state.namespace import ResolvedPath, files_below
+from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, node_below, stored_size_of
 from dfs.master.state.parts import SIZE_TOTAL_MAX, TIME_MAX_MS, StateParts
 from dfs.master.state.quotas import Growth, growths
 from dfs.master.state.tree_commands import (
@@ -45,6 +46,8 @@ from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileFailure, NewAttributes, NewChunk, NewExtent, PackedFile
 from dfs.paths import is_below, shown
 
+LINKED_NAMES_MAX = 4_000  # hard links that one command updates, which takes about 0.2 s
+_EXTENTS_PER_NAME = 64  # referencing this many extents costs as much as updating a name
 CRC_MAX = 0xFFFFFFFF
 FAILURE_TEXT_MAX = 300  # characters; the session table stores the reply until the client acknowledges it
 
@@ -75,6 +78,7 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     file = File(
         0, 0, mtime_us, parts.changed_us(mtime_us), attributes, content.size, packed, rest_ns(command.attributes)
     )
+    file.hole_size = packing.holes_in(content.extents)
     if len(file.extents) == ID_SIZE:
         file.size = command.chunks[0].length  # share the chunk map's int object, which saves 32 bytes per file
     add_chunks(parts, command.chunks, content, replication)
@@ -89,7 +93,8 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
     replication = command.replication or parts.replication
     check_replication(replication)
     content = check_content(parts, command.chunks, [extent for file in command.files for extent in file.extents])
-    _unshare_parents(parts, command)
+    costly = costly_files(parts, command)
+    _unshare_parents(parts, command, costly)
     # Hold a reference to each chunk until the end, because a later file may replace an earlier one of this call.
     for chunk in command.chunks:
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, replication, 1, chunk.content)
@@ -100,7 +105,7 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
         start += len(extents)
         try:
             mtime_us = modification_us(parts, packed.mtime_ms, packed.attributes)
-            resolved = resolve_file(parts, command, packed.path, packed.version)
+            resolved = resolve_file(parts, command, packed.path, packed.version, is_costly=index in costly)
             goal, mtime_rest_ns = replication, rest_ns(packed.attributes)
             if resolved.node is not None and _is_repack(parts, command, packed):
                 mtime_us, goal = resolved.node.mtime_us, resolved.node.attributes.replication
@@ -112,6 +117,7 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
                 _require_room_for(parts, resolved, size * goal)
             packed_extents = _pack(extents, content.lengths)
             file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, size, packed_extents, mtime_rest_ns)
+            file.hole_size = packing.holes_in(extents)
         except DfsError as error:
             failures.append(FileFailure(index, error.code, stored_text(error.message, parts.level)[:FAILURE_TEXT_MAX]))
             continue
@@ -130,15 +136,39 @@ def _is_repack(parts: StateParts, command: m.CommitMany | m.CommitTogether, file
     return bool(is_move) and parts.level >= LEVEL_ATTRIBUTES
 
 
-def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> None:
+def _beyond_link_budget(files: Iterable[tuple[Node | None, int]]) -> set[int]:
+    """Given (node, extents to update), return the indexes of the files beyond `LINKED_NAMES_MAX`."""
+    spent, beyond = 0, set()
+    for index, (node, count) in enumerate(files):
+        if isinstance(node, File) and node.link_count > 1:
+            if spent >= LINKED_NAMES_MAX:
+                beyond.add(index)
+            spent += node.link_count * (1 + count // _EXTENTS_PER_NAME)
+    return beyond
+
+
+def _too_many_links(path: str) -> LimitExceeded:
+    return LimitExceeded(
+        f"{shown(path)}: the files of this command have more than {LINKED_NAMES_MAX} hard links in total; "
+        "run it on fewer files at a time"
+    )
+
+
+def costly_files(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> set[int]:
+    """Return the indexes of the files of a batch whose other names it cannot update any more."""
+    files = command.files if parts.namespace.has_hard_links else ()
+    return _beyond_link_budget((_live_node(parts, file.path), len(file.extents)) for file in files)
+
+
+def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether, costly: set[int]) -> None:
     """Unshare all parent directories first, so that `Overloaded` fails the whole call and the client retries it."""
     found: set[str] = set()
-    for file in command.files:
+    for index, file in enumerate(command.files):
         directory = file.path.rpartition("/")[0]
         if directory in found and not (parts.namespace.has_hard_links and _has_links(parts, file.path)):
             continue
         try:
-            parts.namespace.locate(file.path, parents=command.parents)
+            parts.namespace.locate(file.path, parents=command.parents, with_aliases=index not in costly)
         except Overloaded:
             raise
         except DfsError:
@@ -148,19 +178,31 @@ def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether
 
 def _has_links(parts: StateParts, path: str) -> bool:
     """Whether the file at a path has other names, whose directories must be unshared as well."""
-    node = node_below(parts.namespace.root, path.split("/")[1:])
+    node = _live_node(parts, path)
     return isinstance(node, File) and node.link_count > 1
 
 
+def _live_node(parts: StateParts, path: str) -> Node | None:
+    return node_below(parts.namespace.root, path.split("/")[1:])
+
+
 def resolve_file(
-    parts: StateParts, command: m.CommitFile | m.CommitMany | m.CommitTogether, path: str, version: int = 0
+    parts: StateParts,
+    command: m.CommitFile | m.CommitMany | m.CommitTogether,
+    path: str,
+    version: int = 0,
+    *,
+    is_costly: bool = False,
 ) -> ResolvedPath:
     """Resolve the path of a file to create or replace, checking the overwrite flag or the expected `version`.
 
     With a version the file is updated in place, under all of its names. Without one only this name is replaced, so that
     `put -f` does not overwrite the other hard links of a `cp -al` backup.
+
+    The other names of a costly file (`costly_files`) are not resolved, so it cannot be updated in place. If it is
+    replaced, the old name goes to the unlinked list, and the link count drops when that entry expires.
     """
-    resolved = parts.namespace.locate(path, parents=command.parents)
+    resolved = parts.namespace.locate(path, parents=command.parents, with_aliases=not is_costly)
     old = resolved.node
     if isinstance(old, Directory):
         raise IsADirectory(f"{shown(path)} is a directory")
@@ -174,7 +216,10 @@ def resolve_file(
             raise Conflict(f"{shown(path)} changed: it no longer has version {version}")
     elif old is not None and not command.overwrite:
         raise AlreadyExists(f"{shown(path)} already exists; use overwrite to replace it")
-    resolved.breaks_link = bool(resolved.aliases) and not version and not is_detached(resolved.path)
+    is_linked = bool(resolved.aliases) or (is_costly and old is not None and old.link_count > 1)
+    if is_linked and is_costly and version:
+        raise _too_many_links(path)
+    resolved.breaks_link = is_linked and not version and not is_detached(resolved.path)
     return resolved
 
 
@@ -206,12 +251,12 @@ def require_extents(resolved: ResolvedPath, count: int) -> None:
         raise _too_many(resolved.path, count, file)
 
 
-def _written(parts: StateParts, mtime_ns: int, file: File, size: int = 0, packed: bytes = b"") -> File:
-    """Return new content for `file` that was written at `mtime_ns` (0: now)."""
-    if not mtime_ns:
-        return File(0, 0, parts.now_us, parts.now_us, file.attributes, size, packed)
-    mtime_us, rest = divmod(mtime_ns, 1000)
-    return File(0, 0, mtime_us, parts.now_us, file.attributes, size, packed, NANOSECONDS[rest])
+def _written(parts: StateParts, mtime_ns: int, file: File, size: int, packed: bytes = b"", holes: int = 0) -> File:
+    """Return new content for `file` that was written at `mtime_ns` (0: now) and adds `holes` bytes of holes."""
+    mtime_us, rest = divmod(mtime_ns, 1000) if mtime_ns else (parts.now_us, 0)
+    return File(
+        0, 0, mtime_us, parts.now_us, file.attributes, size, packed, NANOSECONDS[rest], 1, file.hole_size + holes
+    )
 
 
 def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
@@ -234,6 +279,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     content = check_content(parts, command.chunks, command.extents)
     attributes = new_file(parts.replication, command.attributes) if file is None else file.attributes
     replication, size = attributes.replication, content.size
+    holes = packing.holes_in(content.extents)
     held = 0 if file is None else packing.count(file.extents)
     if held + len(content.extents) > extents_max(file):
         raise LimitExceeded(
@@ -243,7 +289,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     parts.require_room(int(file is None), size * replication, resolved)
     if file is None:
         packed = _pack(content.extents, content.lengths)
-        file = File(0, 0, parts.now_us, parts.now_us, attributes, size, packed)
+        file = File(0, 0, parts.now_us, parts.now_us, attributes, size, packed, hole_size=holes)
         add_chunks(parts, command.chunks, content, replication)
         parts.namespace.create_file(resolved, file, parts.now_us)
     elif content.extents:
@@ -251,7 +297,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
         packed = joined if file.size else _pack(content.extents, content.lengths)
         add_chunks(parts, command.chunks, content, replication)
         # The new extent list takes over the old list's chunk references, so the old content is not released.
-        parts.namespace.set_content(resolved, _written(parts, command.mtime_ns, file, file.size + size, packed))
+        parts.namespace.set_content(resolved, _written(parts, command.mtime_ns, file, file.size + size, packed, holes))
     return stat_reply(resolved)
 
 
@@ -289,7 +335,9 @@ def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplic
 def _locate_linked(parts: StateParts, directory: ResolvedPath) -> list[ResolvedPath]:
     """Locate one name below a directory of each file that has hard links."""
     assert directory.node is not None, "the path does not exist"
-    inodes = dict.fromkeys(file.inode for file in files_below(directory.node) if file.link_count > 1)
+    inodes = {file.inode: file for file in files_below(directory.node) if file.link_count > 1}
+    if _beyond_link_budget((file, packing.count(file.extents)) for file in inodes.values()):
+        raise _too_many_links(directory.path)
     names = (
         next(path for path in parts.namespace.paths_of(inode) if is_below(path, directory.path)) for inode in inodes
     )
@@ -426,8 +474,8 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
         )
     if command.size < file.size:
         split = packing.split(file.extents, file.size, command.size, file.size)
-        rest = b"" if split.before is None else packing.pack([split.before], _end(split))
-        _replace(parts, resolved, split, rest, _written(parts, command.mtime_ns, file, command.size))
+        middle = [] if split.before is None else [split.before]
+        _replace(parts, resolved, split, middle, _written(parts, command.mtime_ns, file, command.size))
     return stat_reply(resolved)
 
 
@@ -443,7 +491,7 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
     parts.require_room(0, gap * file.replication, resolved)
     records = packing.expand(file.extents, file.size) + packing.pack([(packing.HOLE, 0, gap)], file.size)
     # The new extent list takes over the old list's chunk references, so the old content is not released.
-    parts.namespace.set_content(resolved, _written(parts, command.mtime_ns, file, command.size, records))
+    parts.namespace.set_content(resolved, _written(parts, command.mtime_ns, file, command.size, records, gap))
     return stat_reply(resolved)
 
 
@@ -483,7 +531,7 @@ def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
         new = File(0, 0, file.mtime_us, file.ctime_us, file.attributes, size, b"", file.mtime_rest_ns)
     else:
         new = _written(parts, command.mtime_ns, file, size)
-    _replace(parts, resolved, split, packing.pack(middle, _end(split)) + split.tail, new)
+    _replace(parts, resolved, split, middle, new)
     return stat_reply(resolved)
 
 
@@ -512,6 +560,7 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
             parts.chunks.reference(handle, file.replication)
     if added:
         content = File(0, 0, parts.now_us, parts.now_us, file.attributes, size, _shortest_form(parts, b"".join(packed)))
+        content.hole_size = file.hole_size + sum(source.hole_size for _, source in sources)
         parts.namespace.set_content(resolved, content)  # the new extent list takes over the old references
     if not command.keep_sources:
         for found, _ in sources:
@@ -524,11 +573,14 @@ def _concat_sources(parts: StateParts, command: m.Concat) -> list[tuple[Resolved
         raise InvalidArgument(f"concat takes 1 to {m.CONCAT_SOURCES_MAX} source files, got {len(command.sources)}")
     if len(set(command.sources)) != len(command.sources) or command.target in command.sources:
         raise InvalidArgument("concat sources must differ from each other and from the target; use cp to repeat a file")
-    return [_existing_file(parts, path) for path in command.sources]
+    removed = command.sources if parts.namespace.has_hard_links and not command.keep_sources else ()
+    if _beyond_link_budget((_live_node(parts, path), 0) for path in removed):
+        raise _too_many_links(command.target)
+    return [_existing_file(parts, path, with_aliases=not command.keep_sources) for path in command.sources]
 
 
-def _existing_file(parts: StateParts, path: str) -> tuple[ResolvedPath, File]:
-    resolved, node = existing(parts, path)
+def _existing_file(parts: StateParts, path: str, *, with_aliases: bool = True) -> tuple[ResolvedPath, File]:
+    resolved, node = existing(parts, path, with_aliases=with_aliases)
     if isinstance(node, Directory):
         raise IsADirectory(f"{shown(path)} is a directory; only files have content")
     require_content(path, node)
@@ -540,14 +592,17 @@ def _end(split: packing.Split) -> int:
     return packing.end(split.head) if split.head else 0
 
 
-def _replace(parts: StateParts, resolved: ResolvedPath, split: packing.Split, rest: bytes, content: File) -> None:
-    """Commit `content` with the extents `split.head + rest`; reference the partly kept ones, release the removed."""
+def _replace(
+    parts: StateParts, resolved: ResolvedPath, split: packing.Split, middle: Sequence[Packable], content: File
+) -> None:
+    """Commit `content` with `middle` in place of `split.removed`; reference what is partly kept, release the rest."""
     file = resolved.node
     assert isinstance(file, File), "only a file has content"
     for left in (split.before, split.after):
         if left is not None and left.handle != packing.HOLE:
             parts.chunks.reference(left.handle, file.replication)
-    content.extents = _shortest_form(parts, split.head + rest)
+    content.extents = _shortest_form(parts, split.head + packing.pack(middle, _end(split)) + split.tail)
+    content.hole_size = file.hole_size + packing.holes_in(middle) - packing.holes_in(split.removed)
     old = parts.namespace.set_content(resolved, content)
     if split.removed:
         old.extents = packing.pack(split.removed)

@@ -2,35 +2,54 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from typing import Final
+
+from dfs.errors import Overloaded
+from dfs.master.state.detached import detached_name, unlinked_path
 from dfs.master.state.file_walk import entries_after
 from dfs.master.state.inodes import DETACHED
-from dfs.master.state.namespace import Namespace, detached_name, unlinked_path
+from dfs.master.state.namespace import Namespace
 from dfs.master.state.nodes import Directory, File, Node, node_below
 from dfs.master.state.trash import ReleaseQueue
 from dfs.master.state.unlinked import Expired
 
 STEP_MAX = 2_000  # index rows removed after each command: a few milliseconds
+_NAME_COST: Final = 10  # resolving a path counts as this many rows
 
 
-def expire_step(namespace: Namespace, released: ReleaseQueue) -> None:
+def expire_step(namespace: Namespace, released: ReleaseQueue, now_us: int) -> None:
     """Do one bounded step. The inode index must be complete."""
     unlinked, budget = namespace.unlinked, STEP_MAX
-    while budget > 0 and (number := unlinked.next_due()) is not None:
-        path = unlinked_path(number)
-        if namespace.tails.below(path):  # the leader seals an idle tail within a minute
+    with suppress(Overloaded):  # a directory is still being unshared; a later step continues
+        while budget > 0 and (number := unlinked.next_due()) is not None:
+            budget -= _expire(namespace, number, released, now_us)
+        while budget > 0 and unlinked.expired:
+            budget = _continue(namespace, unlinked.expired[0], budget)
+            if budget > 0:
+                released.append(unlinked.expired.popleft().node)
+
+
+def _expire(namespace: Namespace, number: int, released: ReleaseQueue, now_us: int) -> int:
+    """Remove an entry from the list, or else one obstacle to that; return the cost.
+
+    A file with an open tail stays until the tail is sealed. Its appenders may never pause, so it leaves its tree.
+    """
+    unlinked, path = namespace.unlinked, unlinked_path(number)
+    if names := [name for name, _ in namespace.tails.names_below(path)]:
+        if names == [path]:
             unlinked.extend(number)
-            budget -= 1
-            continue
-        node = unlinked.remove(number).node
-        budget -= _remove_row(namespace, DETACHED, detached_name(path), node)
-        if isinstance(node, Directory):
-            unlinked.expired.append(Expired(node))
         else:
-            released.append(node)
-    while budget > 0 and unlinked.expired:
-        budget = _continue(namespace, unlinked.expired[0], budget)
-        if budget > 0:
-            released.append(unlinked.expired.popleft().node)
+            namespace.take_out(min(names), now_us)
+        return _NAME_COST + len(namespace.tails)
+    node = namespace.find(path)
+    cost = _remove_row(namespace, DETACHED, detached_name(path), node)
+    unlinked.remove(number)
+    if isinstance(node, Directory):
+        unlinked.expired.append(Expired(node))
+    else:
+        released.append(node)
+    return cost
 
 
 def _continue(namespace: Namespace, tree: Expired, budget: int) -> int:
@@ -50,11 +69,19 @@ def _continue(namespace: Namespace, tree: Expired, budget: int) -> int:
 
 
 def _remove_row(namespace: Namespace, parent: int, name: str, node: Node) -> int:
-    """Remove one name from the index and update the link count of the other names; return the cost."""
+    """Remove one name from the index and update the link count of the other names; return the cost.
+
+    Raise `Overloaded`, without removing the name, if their directories are still being unshared.
+    """
     assert namespace.index is not None, "nothing is unlinked before feature level 3"
-    namespace.index.remove(node.inode, parent, name)
     if not isinstance(node, File) or node.link_count == 1:
+        namespace.index.remove(node.inode, parent, name)
         return 1
-    if paths := namespace.paths_of(node.inode):
-        namespace.changed(namespace.force(paths[0]))
-    return 10 * node.link_count
+    if (path := namespace.path_of(node.inode)) is not None:
+        namespace.locate_known(path)
+    namespace.index.remove(node.inode, parent, name)
+    if (path := namespace.path_of(node.inode)) is None:
+        return _NAME_COST
+    survivor = namespace.force(path)
+    namespace.changed(survivor)
+    return _NAME_COST * (1 + len(survivor.aliases))

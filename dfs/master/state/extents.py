@@ -13,7 +13,7 @@ A record with the handle `HOLE` has no chunk and reads as zeros.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeAlias
 
 from dfs.ids import ID_SIZE, ChunkHandle
@@ -64,13 +64,18 @@ def handles(packed: bytes) -> Iterator[ChunkHandle]:
 
 def hole_size(packed: bytes) -> int:
     """Return the number of bytes in holes. The cost depends on the number of holes, not of extents."""
-    total, position = 0, packed.find(HOLE)
+    total, position = 0, packed.find(HOLE) if len(packed) > ID_SIZE else -1
     while position >= 0:
         if not position % RECORD.size:
             start = _END.unpack_from(packed, position - _END.size)[0] if position else 0
             total += RECORD.unpack_from(packed, position)[2] - start
         position = packed.find(HOLE, position - position % RECORD.size + RECORD.size)
     return total
+
+
+def holes_in(extents: Iterable[Packable]) -> int:
+    """Return the number of bytes in the holes among unpacked extents."""
+    return sum([length for handle, _, length in extents if handle == HOLE])
 
 
 def window(packed: bytes, size: int, first: int, limit: int) -> tuple[int, tuple[Extent, ...]]:

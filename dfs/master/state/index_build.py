@@ -16,8 +16,9 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
+from dfs.master.state.detached import trash_path
 from dfs.master.state.inodes import RETIRED, ROOT_INODE, InodeIndex
-from dfs.master.state.namespace import Namespace, trash_path
+from dfs.master.state.namespace import Namespace
 from dfs.master.state.nodes import Directory, Node
 from dfs.paths import join
 
@@ -44,7 +45,7 @@ class IndexBuild:
         """Index an entry of an indexed, unshared directory, unless it is indexed already."""
         if self._index.has(node.inode, parent.inode, name):
             return
-        if node.inode == ROOT_INODE or self._index.entries(node.inode):
+        if node.inode == ROOT_INODE or self._index.first(node.inode):
             self._retire(node.inode)
             node.inode = self._namespace.allocate_id()
         self._add(parent.inode, name, node)
@@ -96,7 +97,7 @@ class IndexBuild:
         )
         for count, (name, node) in enumerate(entries):
             self.after = name
-            if node.inode != ROOT_INODE and not self._index.entries(node.inode):
+            if node.inode != ROOT_INODE and not self._index.first(node.inode):
                 self._add(inode, name, node)
             elif not self._index.has(node.inode, inode, name):
                 self._namespace.force(join(paths[0], name))  # a duplicate; renumbering invalidates this page

@@ -15,9 +15,7 @@ from typing import Final, NamedTuple
 
 ROOT_INODE: Final = 1
 DETACHED: Final = -1  # the parent of a trash entry or an unlinked tree
-RETIRED: Final = (
-    -2
-)  # the parent in the row of a number that two files shared at feature level 2; it resolves to nothing
+RETIRED: Final = -2  # the parent of a number that two files shared at feature level 2; it resolves to nothing
 BLOCK_SIZE_MAX: Final = 2048  # bytes; a larger block is split. A search or an update of a full block takes about 1 us
 
 
@@ -79,17 +77,19 @@ class InodeIndex:
     def has(self, inode: int, parent: int, name: str) -> bool:
         return b"\0%x/%x/%s\0" % (inode, parent, name.encode()) in self._blocks[bisect_right(self._firsts, inode) - 1]
 
-    def entries(self, inode: int) -> list[tuple[int, str]]:
-        """Return (parent inode, name) for each name of an inode, oldest first."""
+    def entries(self, inode: int) -> Iterator[tuple[int, str]]:
+        """Yield (parent inode, name) for each name of an inode, oldest first."""
         block, key = self._blocks[bisect_right(self._firsts, inode) - 1], b"\0%x/" % inode
-        found = []
         start = block.find(key)
         while start >= 0:
             stop = block.index(b"\0", start + 1)
             parent, _, name = block[start + len(key) : stop].partition(b"/")
-            found.append((int(parent, 16), name.decode()))
+            yield int(parent, 16), name.decode()
             start = block.find(key, stop)
-        return found
+
+    def first(self, inode: int) -> tuple[int, str] | None:
+        """Return the oldest of `entries`, or None."""
+        return next(self.entries(inode), None)
 
     # --- dump and load
 

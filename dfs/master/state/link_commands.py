@@ -9,10 +9,12 @@ from dfs import errors
 from dfs.master.state import extents
 from dfs.master.state.attributes import new_file
 from dfs.master.state.commands import PinInodes
-from dfs.master.state.namespace import ResolvedPath, is_detached, status_of, unlinked_id
+from dfs.master.state.detached import is_detached, unlinked_id
+from dfs.master.state.namespace import ResolvedPath
 from dfs.master.state.nodes import Directory, File, Node, count_nodes, stored_size_of
 from dfs.master.state.parts import StateParts
 from dfs.master.state.quotas import Growth
+from dfs.master.state.statuses import status_of
 from dfs.master.state.tree_commands import (
     check_movable,
     check_replaceable,
@@ -129,8 +131,6 @@ def _pin(parts: StateParts, path: str) -> None:
         parts.unlinked.extend(number)
         return
     try:
-        resolved = namespace.locate(path)
+        namespace.take_out(path, parts.now_us)
     except errors.Overloaded:  # its directory is still being unshared; the next report takes it out
         parts.unlinked.extend(number)
-        return
-    parts.tails.move(path, namespace.keep_unlinked(entry.path, namespace.unlink(resolved, parts.now_us)))

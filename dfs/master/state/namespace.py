@@ -4,12 +4,6 @@ A node stores neither its name nor its parent. Each operation walks its path fro
 directories that it passes. A rename is thus O(depth), a subtree in the trash needs no maintenance, and there are no
 reference cycles.
 
-The limits on path length and depth also apply to the contents of a directory that is moved. Each directory therefore
-keeps an upper bound on the length and depth of the paths below it (`Directory.extend_bounds`). The bound grows when
-entries are added but does not shrink when they are removed. It nearly always decides the check alone. Otherwise the
-check scans the subdirectories whose bound is too high, and on success tightens their bounds to avoid a repeat scan. The
-result depends only on the tree, never on the cached bounds, so all masters agree.
-
 From feature level 3 on, the inode index maps an inode back to its paths. Subtrees in the trash and in the unlinked list
 have internal *detached* paths, so command handlers work on them as on live files. Each name of a file with hard links
 has its own `File` record. `locate` resolves all of them, and `changed` copies a change to the others, so totals, chunk
@@ -18,39 +12,40 @@ references and snapshots need no special case.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-
-from msgspec.structs import replace
+from itertools import islice
 
 from dfs.errors import InvalidName, NotADirectory, NotFound, ReadOnly
-from dfs.ids import ID_SIZE
 from dfs.master.state.attributes import DIRECTORY_MODE, plain, with_replication
-from dfs.master.state.extents import count as extent_count
-from dfs.master.state.extents import hole_size
+from dfs.master.state.detached import (
+    TRASH_MARK,
+    components,
+    detached_name,
+    is_detached,
+    trash_path,
+    unlinked_id,
+    unlinked_path,
+)
 from dfs.master.state.inodes import DETACHED, ROOT_INODE, InodeIndex
-from dfs.master.state.nodes import Directory, File, Node, account, name_size, node_below
+from dfs.master.state.nodes import Directory, File, Node, account, node_below
 from dfs.master.state.sharing import Sharing, take_totals
 from dfs.master.state.tails import TailTable
 from dfs.master.state.trash import Trash, Trashed
 from dfs.master.state.unlinked import Unlinked, UnlinkedList
-from dfs.net.parts import SYSTEM_XATTRS, FileStatus, Kind
 from dfs.paths import (
     INODE_MARK,
-    PATH_DEPTH_MAX,
-    PATH_SIZE_MAX,
     ROOT,
     SNAPSHOTS,
     SNAPSHOTS_MARK,
     check_canonical,
-    join,
     shown,
     split,
     split_snapshot,
 )
 
 FIRST_ID = 2  # the first inode or version number to be allocated; the root has inode 1
-_TRASH, _UNLINKED = "t", "u"
+_NAMES_EXAMINED = 8  # by `unlinked_name`, whose cost must not grow with the number of hard links
 
 
 @dataclass(slots=True)
@@ -73,36 +68,6 @@ class ResolvedPath:
         return not self.chain
 
 
-def trash_path(trash_id: int) -> str:
-    """Return the internal path of a trash entry. Requests cannot name it; they reach it by inode."""
-    return f"{INODE_MARK}{_TRASH}{trash_id}"
-
-
-def unlinked_path(number: int) -> str:
-    """Return the internal path of an entry of the unlinked list."""
-    return f"{INODE_MARK}{_UNLINKED}{number}"
-
-
-def is_detached(path: str) -> bool:
-    """Whether a resolved path is in the trash or in the unlinked list."""
-    return path.startswith(INODE_MARK)
-
-
-def detached_name(path: str) -> str:
-    """Return the name under which the root of a detached path is indexed."""
-    return path[len(INODE_MARK) :].partition("/")[0]
-
-
-def unlinked_id(path: str) -> int | None:
-    """Return the ID of the entry of the unlinked list that contains `path`, if any."""
-    return int(detached_name(path)[1:]) if path.startswith(INODE_MARK + _UNLINKED) else None
-
-
-def _components(path: str) -> Sequence[str]:
-    """Split a live or detached path that needs no validation."""
-    return () if path == ROOT else path[len(INODE_MARK) if is_detached(path) else 1 :].split("/")
-
-
 def walk(node: Node) -> Iterator[Node]:
     """Yield a node and its descendants, each directory before its entries, in the same order on every master."""
     stack = [node]
@@ -116,96 +81,6 @@ def walk(node: Node) -> Iterator[Node]:
 def files_below(node: Node) -> Iterator[File]:
     """Yield `node` if it is a file, or else all files below it."""
     return (found for found in walk(node) if isinstance(found, File))
-
-
-def status_of(path: str, node: Node, *, with_xattrs: bool = False) -> FileStatus:
-    status = statuses_of(((path, node),), with_xattrs=with_xattrs)[0]
-    return replace(status, link_count=0) if path.startswith(INODE_MARK) else status
-
-
-def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = False) -> tuple[FileStatus, ...]:
-    """Return the status of each (path, node).
-
-    This is the hot loop of directory listings. Spelling out the positional arguments in both branches takes a third
-    less time than unpacking a tuple of the common ones.
-    """
-    found = []
-    for path, node in entries:
-        attrs, time_us = node.attributes, node.mtime_us
-        xattrs = attrs.xattrs
-        if xattrs and not with_xattrs:
-            xattrs = tuple(xattr for xattr in xattrs if xattr[0].startswith(SYSTEM_XATTRS))
-        if isinstance(node, File):
-            size, goal = node.size, attrs.replication
-            status = FileStatus(
-                path,
-                Kind.FILE,
-                size or len(attrs.link),
-                size * goal,
-                time_us // 1000,
-                node.inode,
-                node.version,
-                goal,
-                extent_count(node.extents),
-                0,
-                0,
-                attrs.mode,
-                attrs.uid,
-                attrs.gid,
-                time_us,
-                node.ctime_us,
-                attrs.link,
-                xattrs,
-                node.link_count,
-                node.mtime_rest_ns,
-                hole_size(node.extents) if len(node.extents) > ID_SIZE else 0,
-            )
-        else:
-            status = FileStatus(
-                path,
-                Kind.DIRECTORY,
-                node.size,
-                node.stored_size,
-                time_us // 1000,
-                node.inode,
-                0,
-                0,
-                0,
-                node.file_count,
-                node.directory_count,
-                attrs.mode,
-                attrs.uid,
-                attrs.gid,
-                time_us,
-                node.ctime_us,
-                attrs.link,
-                xattrs,
-                1,
-                node.mtime_rest_ns,
-            )
-        found.append(status)
-    return tuple(found)
-
-
-def check_changeable(path: str) -> None:
-    """Raise `ReadOnly` if a path is a snapshot or inside one, and `InvalidName` if it is `.snapshot` itself."""
-    in_snapshot = split_snapshot(path)
-    if in_snapshot is None:
-        return
-    directory, inner = in_snapshot
-    if not inner:
-        raise InvalidName(
-            f"{shown(path)}: the name {SNAPSHOTS!r} is reserved for the snapshots of {shown(directory)}; choose another"
-        )
-    if len(inner) == 1:
-        raise ReadOnly(
-            f"{shown(path)} is a snapshot and is read-only; remove it with `dfs snapshot rm`, or roll back to it with "
-            "`dfs snapshot restore`"
-        )
-    raise ReadOnly(
-        f"{shown(path)} is in a snapshot and is read-only; copy it out with `dfs cp`, or restore it with "
-        "`dfs snapshot restore`"
-    )
 
 
 def descend(root: Directory, parts: Sequence[str], path: str) -> Node:
@@ -237,6 +112,7 @@ class Namespace:
         self.next_id = FIRST_ID  # one counter for inodes and versions, so that new content never reuses a version
         self.index: InodeIndex | None = None  # None before feature level 3
         self.adopt: Callable[[Directory, str, Node], None] | None = None  # set while the index is being built
+        self.check_alias: Callable[[str], None] | None = None  # set during a restore: `Restore.check`
         self.has_hard_links = False  # until one exists, batches skip looking for them
         self.changes: list[tuple[int, str, int]] = []  # by the current command, as in `FollowChangesReply.inodes`
 
@@ -246,42 +122,94 @@ class Namespace:
 
     # --- lookup
 
-    def locate(self, path: str, *, parents: bool = False) -> ResolvedPath:
+    def locate(self, path: str, *, parents: bool = False, with_aliases: bool = True) -> ResolvedPath:
         """Resolve a path for writing. Its directories are unshared from snapshots, so the result may be modified.
 
         Raise `InvalidName`, `ReadOnly` (inside a snapshot), `NotADirectory` (an ancestor is a file), `NotFound` (an
-        ancestor is missing and `parents` is false) or `Overloaded` (a large directory is still being copied).
+        ancestor is missing and `parents` is false) or `Overloaded` (a directory is still being copied, or another name
+        of the file is being restored). Without aliases, a file may be discarded but not changed.
         """
         if SNAPSHOTS_MARK in path:
-            check_changeable(path)
-        resolved = self._locate(path, self._split(path), parents, self.sharing.unshare)
-        if resolved.node is None and self.index is not None and not path.isascii():
-            for name in (*resolved.missing, resolved.name):
-                check_canonical(name)
+            self.check_changeable(path)
+        resolved = self._walk(path, self._split(path), parents, self.sharing.unshare)
+        if resolved.node is None:
+            if self.index is not None and not path.isascii():
+                for name in (*resolved.missing, resolved.name):
+                    check_canonical(name)
+        elif with_aliases:
+            self._add_aliases(resolved, self.sharing.unshare_within_budget, self.check_alias)
         return resolved
+
+    def locate_known(self, path: str) -> ResolvedPath:
+        """Resolve a path from the state itself for writing. Only `Overloaded` is raised.
+
+        The path is not validated: earlier feature levels accepted names and path lengths that `locate` refuses.
+        """
+        resolved = self._walk(path, components(path), False, self.sharing.unshare)
+        return self._add_aliases(resolved, self.sharing.unshare_within_budget)
 
     def force(self, path: str, *, parents: bool = False) -> ResolvedPath:
         """Resolve a valid path for writing. Unlike `locate` this never fails, at the cost of unbounded copying."""
-        return self._locate(path, _components(path), parents, self.sharing.unshare_now)
+        resolved = self._walk(path, components(path), parents, self.sharing.unshare_now)
+        return self._add_aliases(resolved, self.sharing.unshare_now)
 
-    def _locate(
-        self, path: str, names: Sequence[str], parents: bool, unshare: Callable[[Directory], None]
+    def _add_aliases(
+        self,
+        resolved: ResolvedPath,
+        unshare: Callable[[Directory], None] | None,
+        check: Callable[[str], None] | None = None,
     ) -> ResolvedPath:
-        resolved = self._walk(path, names, parents, unshare)
         node = resolved.node
         if isinstance(node, File) and node.link_count > 1:
-            others = (other for other in self.paths_of(node.inode) if other != path)
-            resolved.aliases = [self._walk(other, _components(other), False, unshare) for other in others]
+            others = [other for other in self.paths_of(node.inode) if other != resolved.path]
+            if check is not None:
+                for other in others:
+                    check(other)
+            resolved.aliases = [self._walk(other, components(other), False, unshare) for other in others]
         return resolved
 
-    def look(self, path: str, *, parents: bool = False) -> ResolvedPath:
+    def look(self, path: str, *, parents: bool = False, with_aliases: bool = False) -> ResolvedPath:
         """Resolve a path for reading."""
-        return self._walk(path, self._split(path), parents, None)
+        resolved = self._walk(path, self._split(path), parents, None)
+        return self._add_aliases(resolved, None) if with_aliases else resolved
+
+    def look_former(self, path: str) -> ResolvedPath:
+        """Resolve, for reading, the path from which the root of a detached path was deleted; raise `NotADirectory`."""
+        former = self.former_path(path)
+        return self._walk(former, components(former), True, None)
+
+    def split_snapshot(self, path: str) -> tuple[str, tuple[str, ...]] | None:
+        """Like `dfs.paths.split_snapshot`, with this feature level's name rules. A detached tree has none."""
+        if SNAPSHOTS_MARK not in path:
+            return None
+        self._split(path)
+        return None if is_detached(path) else split_snapshot(path)
+
+    def check_changeable(self, path: str) -> None:
+        """Raise `ReadOnly` if a path is a snapshot or inside one, and `InvalidName` if it is `.snapshot` itself."""
+        in_snapshot = self.split_snapshot(path)
+        if in_snapshot is None:
+            return
+        directory, inner = in_snapshot
+        if not inner:
+            raise InvalidName(
+                f"{shown(path)}: the name {SNAPSHOTS!r} is reserved for the snapshots of {shown(directory)}; "
+                "choose another"
+            )
+        if len(inner) == 1:
+            raise ReadOnly(
+                f"{shown(path)} is a snapshot and is read-only; remove it with `dfs snapshot rm`, or roll back to it "
+                "with `dfs snapshot restore`"
+            )
+        raise ReadOnly(
+            f"{shown(path)} is in a snapshot and is read-only; copy it out with `dfs cp`, or restore it with "
+            "`dfs snapshot restore`"
+        )
 
     def _split(self, path: str) -> Sequence[str]:
         if self.index is None:
             return split(path, has_escapes=False)
-        return _components(path) if path.startswith(INODE_MARK) else split(path)
+        return components(path) if path.startswith(INODE_MARK) else split(path)
 
     def _walk(
         self, path: str, names: Sequence[str], parents: bool, unshare: Callable[[Directory], None] | None
@@ -313,7 +241,7 @@ class Namespace:
 
     def _detached(self, name: str) -> tuple[Directory, Trashed | Unlinked]:
         """Return the totals and the entry for the first component of a detached path."""
-        area = self.trash if name.startswith(_TRASH) else self.unlinked
+        area = self.trash if name.startswith(TRASH_MARK) else self.unlinked
         entry = area.get(int(name[1:])) if name[1:].isascii() and name[1:].isdigit() else None
         if entry is None:
             raise NotFound("the file was deleted")
@@ -330,7 +258,7 @@ class Namespace:
 
     def node_at(self, path: str) -> Node | None:
         """Return the node at a path from `paths_of`, for reading only. The path may exceed the length limits."""
-        return self._walk(path, _components(path), False, None).node
+        return self._walk(path, components(path), False, None).node
 
     def former_path(self, path: str) -> str:
         """Return the path from which the root of a detached path was deleted."""
@@ -338,23 +266,42 @@ class Namespace:
 
     def paths_of(self, inode: int) -> list[str]:
         """Return all paths of an inode, live ones first. The list is empty if the inode has been released."""
+        return sorted(self._paths(inode), key=is_detached)
+
+    def path_of(self, inode: int) -> str | None:
+        """Return the first of `paths_of`, or None, without resolving the names after it."""
+        detached = None
+        for path in self._paths(inode):
+            if not is_detached(path):
+                return path
+            detached = detached or path
+        return detached
+
+    def _paths(self, inode: int) -> Iterator[str]:
+        """Yield the paths of an inode, oldest name first."""
         if inode == ROOT_INODE:
-            return [ROOT]
+            yield ROOT
+            return
         assert self.index is not None, "inodes are not indexed before feature level 3"
-        found = []
-        for entry in self.index.entries(inode):
-            parent, names = entry[0], [entry[1]]
-            while parent > ROOT_INODE and (above := self.index.entries(parent)):
-                parent, name = above[0]
-                names.append(name)
-            if parent in (ROOT_INODE, DETACHED):
-                found.append((ROOT if parent == ROOT_INODE else INODE_MARK) + "/".join(reversed(names)))
-        return sorted(found, key=is_detached) if len(found) > 1 else found
+        for parent, name in self.index.entries(inode):
+            top, names = parent, [name]
+            while top > ROOT_INODE and (above := self.index.first(top)):
+                top = above[0]
+                names.append(above[1])
+            if top in (ROOT_INODE, DETACHED):
+                yield (ROOT if top == ROOT_INODE else INODE_MARK) + "/".join(reversed(names))
 
     def unlinked_name(self, inode: int) -> str | None:
-        """Return a path of an inode that exists only in the unlinked list, or None."""
-        paths = self.paths_of(inode)
-        return paths[0] if paths and all(unlinked_id(path) is not None for path in paths) else None
+        """Return the path at which an open file has to be pinned, or None if a live name or the trash keeps it.
+
+        Only the oldest names are examined. A needless pin merely delays the release of that name.
+        """
+        paths = []
+        for path in islice(self._paths(inode), _NAMES_EXAMINED):
+            if unlinked_id(path) is None:
+                return None
+            paths.append(path)
+        return paths[0] if paths else None
 
     # --- names
 
@@ -386,7 +333,7 @@ class Namespace:
 
     def propagate_bounds(self, resolved: ResolvedPath) -> None:
         """Propagate the parent directory's path length and depth bounds up to the root."""
-        names, chain = split(resolved.path), resolved.chain
+        names, chain = components(resolved.path), resolved.chain
         for index in range(len(chain) - 2, -1, -1):
             if not chain[index].extend_bounds(names[index], chain[index + 1]):
                 return
@@ -414,7 +361,7 @@ class Namespace:
         self.changed(target)
 
     def discard(self, resolved: ResolvedPath, now_us: int) -> None:
-        """Remove a name without using the trash. A subtree that has no other live name goes to the unlinked list."""
+        """Remove a name without using the trash. Unless `resolved` has a live alias, it goes to the unlinked list."""
         node, aliases = self.unlink(resolved, now_us), resolved.aliases
         resolved.aliases = ()
         if self.index is None:
@@ -431,6 +378,14 @@ class Namespace:
     def keep_unlinked(self, former_path: str, node: Node) -> str:
         """Put a node that has no name into the unlinked list; return its detached path."""
         return self._index_detached(unlinked_path(self.unlinked.add(former_path, node)), node)
+
+    def take_out(self, path: str, now_us: int) -> None:
+        """Make a node inside an unlinked tree an entry of its own, so that the rest of the tree can be released.
+
+        Raise `Overloaded` if its directory is still being unshared.
+        """
+        resolved = self._walk(path, components(path), False, self.sharing.unshare_within_budget)
+        self.tails.move(path, self.keep_unlinked(self.former_path(path), self.unlink(resolved, now_us)))
 
     def move_to_trash(self, resolved: ResolvedPath, now_us: int, now_ms: int) -> int:
         """Move the subtree at a path to the trash; return the ID of its entry."""
@@ -463,7 +418,7 @@ class Namespace:
         """Move an entry of the trash or of the unlinked list to the vacant path `target`."""
         node, number = source.node, int(source.name[1:])
         assert node is not None, "nothing to attach"
-        if source.name.startswith(_TRASH):
+        if source.name.startswith(TRASH_MARK):
             self.trash.remove([number])
         else:
             self.unlinked.remove(number)
@@ -475,8 +430,7 @@ class Namespace:
 
     def locate_trash(self, trash_id: int) -> ResolvedPath:
         """Resolve an existing trash entry for `attach`."""
-        path = trash_path(trash_id)
-        return self._locate(path, _components(path), False, self.sharing.unshare)
+        return self.locate_known(trash_path(trash_id))
 
     # --- files
 
@@ -508,7 +462,7 @@ class Namespace:
         assert isinstance(file, File), "only a file has content"
         old = File(file.inode, file.version, file.mtime_us, file.ctime_us, file.attributes, file.size, file.extents)
         account(resolved.chain, old, -1)
-        file.extents, file.size = content.extents, content.size
+        file.extents, file.size, file.hole_size = content.extents, content.size, content.hole_size
         file.attributes, file.version = content.attributes, self.allocate_id()
         file.mtime_us, file.mtime_rest_ns, file.ctime_us = content.mtime_us, content.mtime_rest_ns, content.ctime_us
         account(resolved.chain, file, 1)
@@ -556,76 +510,9 @@ class Namespace:
     def _clone(self, node: Node, now_us: int) -> Node:
         inode = self.allocate_id()
         if isinstance(node, File):
-            return File(inode, inode, now_us, now_us, node.attributes, node.size, node.extents)
+            return File(
+                inode, inode, now_us, now_us, node.attributes, node.size, node.extents, hole_size=node.hole_size
+            )
         clone = Directory(inode, now_us, now_us, node.attributes)
         take_totals(clone, node)
         return clone
-
-
-Contents = dict[tuple[int, int], tuple[int, bytes]]  # (inode, version) -> (size, extents)
-
-
-def check_tree(root: Directory, next_id: int, seen: Contents, path: str = ROOT) -> None:
-    """Raise AssertionError unless a tree's totals, entry order and IDs are valid; add its files to `seen`."""
-    order: list[tuple[str, Directory]] = [(path, root)]
-    for where, directory in order:
-        for name, node in directory.entries.items():
-            if isinstance(node, Directory):
-                order.append((join(where, name), node))
-    for where, directory in reversed(order):
-        directory.entries.check_invariants()
-        actual = Directory(directory.inode, 0, 0)
-        for name, node in directory.entries.items():
-            account((actual,), node, 1)
-            assert not directory.extend_bounds(name, node), f"{join(where, name)} exceeds its directory's path bounds"
-            if isinstance(node, File):
-                check_file(join(where, name), node, next_id, seen)
-        assert 0 < directory.inode < next_id, f"{where}: inode {directory.inode}, the counter is at {next_id}"
-        for field in ("file_count", "directory_count", "size", "stored_size"):
-            stored, counted = getattr(directory, field), getattr(actual, field)
-            assert stored == counted, f"{where}: {field} is {stored}, its entries add up to {counted}"
-
-
-def check_file(path: str, file: File, next_id: int, seen: Contents) -> None:
-    """Raise AssertionError unless a file's fields are valid and its (inode, version) identifies its content.
-
-    Several files can have one inode: a file and its snapshots, or a restored file and the original that was moved away.
-    If their versions are equal too, their content must be equal.
-    """
-    assert 0 < file.inode < next_id, f"{path}: inode {file.inode}, the counter is at {next_id}"
-    assert 0 < file.version < next_id, f"{path}: version {file.version} of inode {file.inode}, next {next_id}"
-    assert file.replication >= 1, f"{path}: replication {file.replication}"
-    assert (file.size == 0) == (file.extents == b""), f"{path}: size {file.size} with {len(file.extents)} B of extents"
-    content = (file.size, file.extents)
-    known = seen.setdefault((file.inode, file.version), content)
-    assert known == content, f"{path}: version {file.version} of inode {file.inode} has two contents"
-
-
-def check_names(path: str, node: Node) -> None:
-    """Raise `InvalidName` if placing `node` at `path` would make a descendant's path too long or too deep."""
-    if not isinstance(node, Directory):
-        return
-    depth = PATH_DEPTH_MAX - len(split(path))
-    size = PATH_SIZE_MAX - (0 if path == ROOT else len(path.encode()))
-    if not _fits(node, depth, size):
-        raise InvalidName(
-            f"paths below {shown(path)} would exceed the limit of {PATH_SIZE_MAX} bytes or {PATH_DEPTH_MAX} "
-            "components; choose a shorter destination, or shorten the names in the directory"
-        )
-
-
-def _fits(top: Directory, depth: int, size: int) -> bool:
-    """Whether all paths below `top` have at most `depth` components and `size` bytes, including each leading slash."""
-    seen: list[tuple[Directory, int, int]] = []
-    stack = [(top, depth, size)]
-    while stack:
-        directory, depth, size = stack.pop()
-        if directory.reach_depth <= depth and directory.reach_size <= size:
-            continue
-        if len(directory.entries) and (depth < 1 or directory.entries.has_name_over(size - 1)):
-            return False
-        seen.append((directory, depth, size))
-        stack.extend((child, depth - 1, size - 1 - name_size(name)) for name, child in directory.directories())
-    for directory, depth, size in seen:
-        directory.reach_depth, directory.reach_size = min(directory.reach_depth, depth), min(directory.reach_size, size)
-    return True

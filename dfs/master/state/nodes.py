@@ -209,6 +209,7 @@ class File(msgspec.Struct, gc=False):
     extents: bytes  # see dfs.master.state.extents
     mtime_rest_ns: int = 0
     link_count: int = 1  # each name of a file has its own, identical record
+    hole_size: int = 0  # derived from `extents`; kept here because every status reports it
 
     @property
     def mtime_ms(self) -> int:
@@ -232,7 +233,7 @@ class Directory:
     directory_count: int = 0
     size: int = 0
     stored_size: int = 0  # size times replication, summed over files
-    reach_depth: int = 0  # upper bound on the components of any relative path below (dfs.master.state.namespace)
+    reach_depth: int = 0  # upper bound on the components of any relative path below (dfs.master.state.path_bounds)
     reach_size: int = 0  # upper bound on the bytes of such a path, including a slash before each component
     mtime_rest_ns: int = 0
 

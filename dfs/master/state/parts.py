@@ -1,14 +1,11 @@
-"""`StateParts`, the container of all replicated tables, with the limits and invariants that span several tables."""
+"""`StateParts`, the container of all replicated tables, with the limits and incremental work that span them."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator
-from dataclasses import replace
+from collections.abc import Iterator
 
 from dfs.errors import (
     HasSnapshots,
-    InvalidArgument,
     LimitExceeded,
     NotADirectory,
     Overloaded,
@@ -16,73 +13,33 @@ from dfs.errors import (
     Unsupported,
 )
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES, LEVEL_WRITERS
-from dfs.ids import ID_SIZE, ChunkHandle, ServerId
-from dfs.master.state import extents
+from dfs.ids import ChunkHandle
 from dfs.master.state.chunkmap import FREE_STEP_MAX, ChunkMap
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
+from dfs.master.state.detached import is_detached
 from dfs.master.state.expiry import expire_step
 from dfs.master.state.extents import EXTENTS_MAX
 from dfs.master.state.index_build import IndexBuild
-from dfs.master.state.inline import on_servers
-from dfs.master.state.inodes import DETACHED, RETIRED, InodeIndex
+from dfs.master.state.inodes import InodeIndex
 from dfs.master.state.locks import LockTable
 from dfs.master.state.moves import MoveLog
-from dfs.master.state.namespace import (
-    Contents,
-    Namespace,
-    ResolvedPath,
-    check_file,
-    check_tree,
-    detached_name,
-    is_detached,
-    trash_path,
-    unlinked_path,
-    walk,
-)
-from dfs.master.state.nodes import Directory, EntryTable, File, Node, node_below, stored_size_of, time_us
+from dfs.master.state.namespace import Namespace, ResolvedPath
+from dfs.master.state.nodes import Directory, File, Node, node_below, stored_size_of, time_us
 from dfs.master.state.quotas import QuotaTable, growths
 from dfs.master.state.restore import Restore, RestoreStep
+from dfs.master.state.server_registry import ServerRegistry
 from dfs.master.state.sessions import SessionTable, WriterTable
 from dfs.master.state.sharing import Sharing
 from dfs.master.state.snapshots import SnapshotTable
 from dfs.master.state.trash import ReleaseQueue, Trash
 from dfs.master.state.unlinked import UnlinkedList
-from dfs.master.state.views import RegisteredServer
-from dfs.paths import ROOT, SNAPSHOTS_MARK, join, shown, split, split_snapshot
+from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
 
 NODES_MAX = 20_000_000  # files and directories in the namespace and trash; about 8 GB of memory on each master
 SIZE_TOTAL_MAX = 1 << 59  # stored bytes plus trash bytes; keeps every sum within 64 bits
 SUBTREE_MAX = 25_000  # files and directories per `cp -r` or `setrep -R` command, which then takes at most 0.25 s
 SUBTREE_EXTENTS_MAX = EXTENTS_MAX  # extents per such command; high enough to copy the largest possible file
 TIME_MAX_MS = 253_402_300_799_999  # the end of the year 9999
-SERVERS_MAX = 10_000
-LABEL_SIZE_MAX = 255  # bytes of UTF-8 in a name, an address or a rack
-
-
-class ServerRegistry(dict[ServerId, RegisteredServer]):
-    """The registered chunk servers, live or not, by ID and in registration order."""
-
-    def put(self, server: RegisteredServer) -> None:
-        """Add a server or update its name, address and rack; raise `InvalidArgument` or `LimitExceeded`."""
-        if len(server.server_id) != ID_SIZE:
-            raise InvalidArgument(f"server ID must be {ID_SIZE} bytes, got {len(server.server_id)}")
-        for what, label in (("name", server.name), ("address", server.address), ("rack", server.rack)):
-            _check_label(what, label)
-        old = self.get(server.server_id)
-        if old is None and len(self) >= SERVERS_MAX:
-            raise LimitExceeded(f"the cluster has reached its limit of {SERVERS_MAX} chunk servers")
-        if old is not None:  # draining and maintenance survive re-registration
-            server = replace(server, is_leaving=old.is_leaving, maintenance_until_ms=old.maintenance_until_ms)
-        self[server.server_id] = server
-
-
-def _check_label(what: str, label: str) -> None:
-    try:
-        size = len(label.encode())
-    except UnicodeEncodeError:
-        raise InvalidArgument(f"the {what} of a server is not valid Unicode: {label[:60]!r}") from None
-    if size > LABEL_SIZE_MAX or (not size and what != "rack"):
-        raise InvalidArgument(f"the {what} of a server must be 1 to {LABEL_SIZE_MAX} bytes, got {size}")
 
 
 class StateParts:
@@ -113,10 +70,18 @@ class StateParts:
         self.trash = self.namespace.trash
         self.unlinked = self.namespace.unlinked
         self.index_build: IndexBuild | None = None
-        self.restore: Restore | None = None  # at most one is in progress
+        self._restore: Restore | None = None  # at most one is in progress
         self.writers = WriterTable()
         self.locks = LockTable()
         self.moves = MoveLog()  # the only table that is not checkpointed
+
+    @property
+    def restore(self) -> Restore | None:
+        return self._restore
+
+    @restore.setter
+    def restore(self, restore: Restore | None) -> None:
+        self._restore, self.namespace.check_alias = restore, None if restore is None else restore.check
 
     def tick(self, now_ms: int) -> None:
         """Advance the state clock and the orphan horizon to a command's timestamp.
@@ -125,6 +90,7 @@ class StateParts:
         before the horizon of the state that it has applied, and no later command can commit such a chunk.
         """
         self.clock_ms = max(self.clock_ms, now_ms)
+        self.sharing.copied = 0
         self.born_ms = self.born_ms or self.clock_ms
         self.horizon_ms = max(self.horizon_ms, self.clock_ms - self.orphan_grace_ms)
 
@@ -171,7 +137,7 @@ class StateParts:
 
     def find(self, path: str) -> Node:
         """Return the node at a live or snapshot path, for reading only; raise `NotFound` or another lookup error."""
-        in_snapshot = split_snapshot(path) if SNAPSHOTS_MARK in path else None
+        in_snapshot = self.namespace.split_snapshot(path) if SNAPSHOTS_MARK in path else None
         if in_snapshot is None:
             return self.namespace.find(path)
         directory, inner = in_snapshot
@@ -188,19 +154,28 @@ class StateParts:
 
     def require_former_room(self, resolved: ResolvedPath, stored_size: int) -> None:
         """Raise `QuotaExceeded` if a deleted, open file would outgrow the space left where it was deleted from."""
-        if stored_size <= 0 or resolved.node is None or not is_detached(resolved.path):
-            return
-        try:
-            former = self.namespace.look(self.namespace.former_path(resolved.path), parents=True)
-        except NotADirectory:
-            return
-        left, where = self.quotas.room(former)
-        if where and stored_size_of(resolved.node) + stored_size > left:
+        left, where = self._former_room(resolved)
+        if where and stored_size > left:
             raise QuotaExceeded(
-                f"the deleted file with inode {resolved.node.inode} would exceed the {left} bytes that are left in the "
-                f"quota of {shown(where)}",
+                f"a deleted, open file needs {stored_size} more bytes, but only {left} are left in the quota of "
+                f"{shown(where)}",
                 directory=where,
             )
+
+    def _former_room(self, resolved: ResolvedPath) -> tuple[int, str]:
+        if resolved.node is None or not is_detached(resolved.path):
+            return 0, ""
+        try:
+            left, where = self.quotas.room([self.namespace.look_former(resolved.path)])
+        except NotADirectory:
+            return 0, ""
+        return max(0, left - stored_size_of(resolved.node)), where
+
+    def room_at(self, path: str) -> tuple[int, str]:
+        """Return the stored bytes by which `require_room` lets a file grow, and the limiting directory ("" if none)."""
+        resolved = self.namespace.look(path, with_aliases=bool(self.quotas))
+        rooms = self.quotas.room([resolved, *resolved.aliases]), self._former_room(resolved)
+        return min((room for room in rooms if room[1]), default=(0, ""))
 
     def require_total(self, nodes: int, stored_size: int) -> None:
         """Raise `LimitExceeded` if this growth would exceed the file system's global limits."""
@@ -242,13 +217,15 @@ class StateParts:
         if self.index_build is not None and self.index_build.step():
             self.index_build = None
         if self._can_expire:
-            expire_step(self.namespace, self.released)
+            expire_step(self.namespace, self.released, self.now_us)
         if self.released:
             self.released.step(self.chunks, self.clock_ms, self.sharing.leave)
 
     def continue_restore(self, restore: Restore) -> None:
         """Do one step of a restore. After the last step, drop the quotas of directories that no longer exist."""
-        is_done = RestoreStep(self.namespace, restore, self.find(restore.source), self.now_us).run()
+        directory, _, inner = restore.source.partition(f"{SNAPSHOTS_MARK}/")  # may exceed the path limits
+        source = self.snapshots.find(directory or ROOT, inner.split("/"), restore.source)
+        is_done = RestoreStep(self.namespace, restore, source, self.now_us).run()
         self.restore = None if is_done else restore
         if is_done:
             self.drop_orphaned_quotas(restore.path)
@@ -301,129 +278,3 @@ class StateParts:
                     if budget <= 0:
                         budget = FREE_STEP_MAX
                         yield
-
-
-def check_invariants(parts: StateParts) -> None:
-    """Raise AssertionError unless each table is consistent, both internally and with the others."""
-    seen: Contents = {}
-    next_id = parts.namespace.next_id
-    check_tree(parts.namespace.root, next_id, seen)
-    for trash_id, entry in parts.trash.items():
-        assert entry.deleted_ms <= parts.clock_ms, f"trash entry {trash_id} was deleted in the future"
-    for path, node in _detached_trees(parts):
-        if isinstance(node, File):
-            check_file(path, node, next_id, seen)
-        else:
-            check_tree(node, next_id, seen, path)
-    for path, snapshot_dir in parts.snapshots.snapshot_dirs():
-        assert isinstance(parts.namespace.find(path), Directory), f"{path} has snapshots but is a file"
-        check_tree(snapshot_dir.content, next_id, seen, f"{path}/.snapshot")
-    for path, quota in sorted(parts.quotas.items()):
-        assert parts.restore or isinstance(parts.namespace.find(path), Directory), f"{path} has a quota but is a file"
-        assert min(quota) >= 0, f"{path} has the quota {quota}"
-        assert any(quota), f"{path} has an empty quota"
-    parts.trash.check_invariants()
-    parts.unlinked.check_invariants()
-    parts.snapshots.check_invariants()
-    parts.sessions.check_invariants()
-    parts.locks.check_invariants()
-    for pending in parts.sharing.pending_copies.values():
-        assert pending.table.sharers > 1, "an unshared entry table is being copied"
-        names = [name for name, _ in pending.made.entries.items()]
-        assert names == [name for name, _ in pending.table.items()][: len(names)], "a copy differs from its source"
-    parts.tails.check_invariants()
-    for tail in parts.tails.all():
-        assert isinstance(parts.namespace.look(tail.path).node, File), f"the tail of {tail.path} belongs to no file"
-        assert tail.handle not in parts.chunks, f"the open tail of {tail.path} is also in the chunk map"
-    _check_chunks(parts)
-    if parts.namespace.index is not None:
-        _check_index(parts, parts.namespace.index)
-
-
-def _detached_trees(parts: StateParts) -> Iterator[tuple[str, Node]]:
-    yield from ((trash_path(number), entry.node) for number, entry in parts.trash.items())
-    yield from ((unlinked_path(number), entry.node) for number, entry in parts.unlinked.items())
-
-
-def _check_index(parts: StateParts, index: InodeIndex) -> None:
-    """Assert that the index has one row per name, and that all names of an inode have the same record."""
-    rows = Counter(row for row in index.rows() if row.parent != RETIRED)
-    expected = Counter((node.inode, DETACHED, detached_name(path)) for path, node in _detached_trees(parts))
-    names: dict[int, list[tuple[str, Node]]] = {}
-    stack = [(ROOT, parts.namespace.root), *_detached_trees(parts)]
-    while stack:
-        path, node = stack.pop()
-        names.setdefault(node.inode, []).append((path, node))
-        for name, child in node.entries.items() if isinstance(node, Directory) else ():
-            expected[child.inode, node.inode, name] += 1
-            stack.append((join(path, name), child))
-    expiring = {
-        (child.inode, node.inode, name)
-        for tree in parts.unlinked.expired
-        for node in walk(tree.node)
-        if isinstance(node, Directory)
-        for name, child in node.entries.items()
-    }
-    assert max(rows.values(), default=1) == 1, "the inode index has a duplicate row"
-    assert not (surplus := rows.keys() - expected.keys() - expiring), f"the inode index has stale rows: {surplus}"
-    if not parts.is_indexed:
-        return
-    assert not (missing := expected.keys() - rows.keys()), f"the inode index lacks rows: {missing}"
-    for inode, found in names.items():
-        (path, node), paths = found[0], {path for path, _ in found}
-        assert set(parts.namespace.paths_of(inode)) == paths, f"inode {inode} does not resolve to {paths}"
-        assert all(other == node for _, other in found), f"the names of inode {inode} differ: {found}"
-        count = node.link_count if isinstance(node, File) else 1
-        assert count == len(found) or (expiring and count > len(found)), f"{path}: link count {count}, names {paths}"
-        assert len({parts.tails.at(name) for name in paths}) == 1, f"the tail of {path} lacks one of its names"
-
-
-def _check_chunks(parts: StateParts) -> None:
-    expected: dict[ChunkHandle, dict[int, int]] = {}
-    trashed = (entry.node for _, entry in parts.trash.items())
-    snapshots = (root for _, _, _, root in parts.snapshots.roots())
-    copies = (pending.made for pending in parts.sharing.pending_copies.values())
-    for file in _files_once(
-        [parts.namespace.root, *trashed, *parts.unlinked_trees(), *snapshots, *copies, *parts.released]
-    ):
-        _check_content(parts, file)
-        for handle in extents.handles(file.extents):
-            levels = expected.setdefault(handle, {})
-            levels[file.replication] = levels.get(file.replication, 0) + 1
-    parts.chunks.check_invariants(expected)
-    for handle, chunk in parts.chunks.chunks():
-        assert all(server in parts.servers for server in on_servers(chunk.replicas.servers)), (
-            f"{handle.hex()}: unknown server"
-        )
-
-
-def _files_once(trees: Iterable[Node]) -> Iterator[File]:
-    """Yield all files, visiting each shared table once, and assert that each table's `sharers` count is correct."""
-    tables: dict[int, tuple[EntryTable[Node], int]] = {}
-    stack = list(trees)
-    while stack:
-        node = stack.pop()
-        if isinstance(node, File):
-            yield node
-            continue
-        _, count = tables.get(id(node.entries), (node.entries, 0))
-        tables[id(node.entries)] = node.entries, count + 1
-        if not count:
-            stack.extend(node.entries.nodes())
-    for table, count in tables.values():
-        assert table.sharers == count, f"a table counts {table.sharers} sharers, but {count} directories use it"
-
-
-def _check_content(parts: StateParts, file: File) -> None:
-    """Assert that a file's extents lie within their chunks and add up to its size."""
-    _, found = extents.window(file.extents, file.size, 0, extents.EXTENTS_MAX)
-    total = 0
-    for handle, offset, length in found:
-        total += length
-        if handle == extents.HOLE:
-            assert offset == 0 < length, f"inode {file.inode}: a hole [{offset}, +{length})"
-            continue
-        chunk = parts.chunks.view(handle)
-        assert chunk is not None, f"inode {file.inode} uses unknown chunk {handle.hex()}"
-        assert 0 <= offset < offset + length <= chunk.length, f"inode {file.inode}: an extent is not within its chunk"
-    assert total == file.size, f"inode {file.inode}: size {file.size}, its extents add up to {total}"

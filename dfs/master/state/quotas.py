@@ -7,12 +7,14 @@ an open tail chunk is reserved in advance, because sealing the chunk must not fa
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from dfs.errors import QuotaExceeded
 from dfs.formatting import shell_quote
-from dfs.master.state.namespace import ResolvedPath, is_detached
+from dfs.master.state.detached import is_detached
+from dfs.master.state.namespace import ResolvedPath
 from dfs.master.state.nodes import Directory
 from dfs.net.parts import QuotaStatus
 from dfs.paths import is_below, join, shown
@@ -94,15 +96,16 @@ class QuotaTable(dict[str, Quota]):
                 directory=path,
             )
 
-    def room(self, resolved: ResolvedPath) -> tuple[int, str]:
-        """Return the stored bytes left under the tightest space quota above a path, and that quota's directory.
+    def room(self, names: Sequence[ResolvedPath]) -> tuple[int, str]:
+        """Return the stored bytes by which a file with these names can grow, and the directory of the tightest quota.
 
         The directory is "" if no space quota applies.
         """
         least, where = 0, ""
-        for path, directory in self._limited(Growth(resolved, 0, 0)):
+        limited = Counter(found for resolved in names for found in self._limited(Growth(resolved, 0, 0)))
+        for (path, directory), count in limited.items():
             limit = self[path].stored_size
-            left = max(0, limit - directory.stored_size - self._reserved(path))
+            left = max(0, limit - directory.stored_size - self._reserved(path)) // count
             if limit and (not where or left < least):
                 least, where = left, path
         return least, where

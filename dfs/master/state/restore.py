@@ -5,8 +5,8 @@ restored with a new inode, one per group of hard links, and what it displaces is
 stays with the file that it was opened on. Entry tables that are still shared with the snapshot are skipped, so the work
 is proportional to the difference.
 
-The restore is atomic because no request can reach the subtree until the last step (`Restore.check`). The command
-validates everything beforehand, so no step can fail.
+The restore is atomic because until the last step no request can reach the subtree, whether by path, by inode, through a
+symbolic link or through a hard link (`Restore.check`). The command validates everything first, so no step can fail.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from typing import Final
 
 from dfs.errors import Overloaded
 from dfs.master.state import extents
-from dfs.master.state.namespace import Namespace, ResolvedPath, is_detached
+from dfs.master.state.detached import is_detached
+from dfs.master.state.namespace import Namespace, ResolvedPath
 from dfs.master.state.nodes import Directory, File, Node, node_below
 from dfs.paths import is_below, join, shown
 
@@ -73,7 +74,7 @@ class RestoreStep:
     def _continue(self, frame: Frame) -> None:
         """Restore the next page of a directory, stopping at the first subdirectory that needs work."""
         path = join(self._restore.path, frame.path) if frame.path else self._restore.path
-        resolved = self._namespace.locate(path)
+        resolved = self._namespace.locate_known(path)
         live, source = resolved.node, node_below(self._root, frame.path.split("/") if frame.path else ())
         assert isinstance(live, Directory), "a restored directory has disappeared"
         assert isinstance(source, Directory), "a snapshot has changed"
@@ -82,7 +83,7 @@ class RestoreStep:
         for name, present, wanted in pairs:
             self._budget -= 1
             if present is None or wanted is None or not _is_unchanged(present, wanted):
-                self._restore_entry(self._namespace.locate(join(path, name)), wanted, _relative(frame.path, name))
+                self._restore_entry(self._namespace.locate_known(join(path, name)), wanted, _relative(frame.path, name))
             frame.after = name
             if self._restore.stack[-1] is not frame or self._budget <= 0:
                 return
@@ -94,7 +95,7 @@ class RestoreStep:
 
     def _restore_entry(self, resolved: ResolvedPath, wanted: Node | None, relative: str) -> None:
         namespace, present = self._namespace, resolved.node
-        self._budget -= _RESTORE_COST
+        self._budget -= _RESTORE_COST * (1 + len(resolved.aliases))
         if (
             isinstance(wanted, Directory)
             and isinstance(present, Directory)
@@ -116,10 +117,11 @@ class RestoreStep:
 
     def _restore_file(self, resolved: ResolvedPath, wanted: File) -> None:
         namespace = self._namespace
-        if wanted.link_count > 1 and (other := self._other_name(wanted)) is not None:
+        if wanted.link_count > 1:
             self._budget -= _RESTORE_COST * wanted.link_count
-            namespace.add_name(namespace.force(other), resolved, self._now_us)
-            return
+            if (other := self._other_name(wanted)) is not None:
+                namespace.add_name(namespace.locate_known(other), resolved, self._now_us)
+                return
         file = namespace.sharing.clone_file(wanted)
         file.inode, file.link_count, file.ctime_us = namespace.allocate_id(), 1, self._now_us
         namespace.link(resolved, file, self._now_us)
@@ -130,7 +132,7 @@ class RestoreStep:
         """Return the path of another name of a hard-linked file that is already restored, or that will be kept."""
         restored = self._restore.inodes.get(wanted.inode)
         if restored is not None:
-            return self._namespace.paths_of(restored)[0]
+            return self._namespace.path_of(restored)
         return next((path for path in self._namespace.paths_of(wanted.inode) if self._is_kept(path)), None)
 
     def _is_kept(self, path: str) -> bool:

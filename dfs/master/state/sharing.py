@@ -69,6 +69,7 @@ class Sharing:
         self._reference = reference
         self.release = release
         self.pending_copies: dict[int, IncrementalCopy] = {}  # by id() of the source table, oldest first
+        self.copied = 0  # entries that `unshare` has copied for the current command
 
     @property
     def is_pending(self) -> bool:
@@ -89,6 +90,7 @@ class Sharing:
             self.pending_copies[id(table)] = pending
         if pending is None:
             directory.entries = table.mapped(self.clone)
+            self.copied += len(table)
         elif pending.is_complete:
             directory.entries = pending.made.entries
             del self.pending_copies[id(table)]
@@ -98,6 +100,15 @@ class Sharing:
                 f"({len(pending.made.entries)} are done); try again in a moment"
             )
         self.leave(table)
+
+    def unshare_within_budget(self, directory: Directory) -> None:
+        """Like `unshare`, but raise `Overloaded` once the current command has copied enough. A retry continues."""
+        if self.copied >= 2 * IMMEDIATE_COPY_MAX:
+            raise Overloaded(
+                "the directories of a file's hard links are being copied for their first change since a snapshot; "
+                "try again in a moment"
+            )
+        self.unshare(directory)
 
     def unshare_subtree(self, node: Node) -> None:
         """Unshare a whole subtree in one step. O(nodes)."""

@@ -21,13 +21,15 @@ from dfs.errors import (
 )
 from dfs.feature_level import LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state import sharing
-from dfs.master.state.namespace import ResolvedPath, check_changeable, check_names, descend, status_of
+from dfs.master.state.namespace import ResolvedPath, descend
 from dfs.master.state.nodes import Directory, File, Node, account, count_nodes, node_below, stored_size_of
 from dfs.master.state.parts import NODES_MAX, SIZE_TOTAL_MAX, StateParts
+from dfs.master.state.path_bounds import check_names
 from dfs.master.state.quotas import QUOTAS_MAX, Growth, Quota, status
 from dfs.master.state.restore import Restore, RestoreStep
 from dfs.master.state.sharing import exchange, share
 from dfs.master.state.snapshots import SNAPSHOTS_MAX
+from dfs.master.state.statuses import status_of
 from dfs.master.state.tree_commands import stat_reply
 from dfs.net import messages as m
 from dfs.paths import SNAPSHOTS, check_name, join, shown, split
@@ -60,12 +62,11 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
     assert isinstance(directory, Directory), "checked by _directory"
     root = parts.snapshots.get(command.path, command.name)
     path = join(command.path, command.inner) if command.inner else command.path
-    source = descend(
-        root, split(path)[len(split(command.path)) :], join(command.path, f"{SNAPSHOTS}/{command.name}/{command.inner}")
-    )
+    inner = split(path, has_escapes=parts.level >= LEVEL_INODES)[len(split(command.path)) :]
+    source = descend(root, inner, join(command.path, f"{SNAPSHOTS}/{command.name}/{command.inner}"))
     if command.safety_name:
         _check_new(parts, command.path, command.safety_name, directory)
-        _check_small(directory, split(path)[len(split(command.path)) : -1] if command.inner else None, path)
+        _check_small(directory, inner[:-1] if command.inner else None, path)
     _check_restorable(parts, command, path, source)
     if parts.level >= LEVEL_INODES:
         parts.namespace.locate(path, parents=True)  # may raise, so it must precede any change
@@ -98,7 +99,7 @@ def _begin_restore(parts: StateParts, restore: Restore, source: Node) -> m.StatR
 
 def _directory(parts: StateParts, path: str) -> Directory:
     """Return the live directory at a path without unsharing it."""
-    check_changeable(path)
+    parts.namespace.check_changeable(path)
     node = parts.namespace.find(path)
     if isinstance(node, File):
         raise NotADirectory(f"{shown(path)} is a file; only directories have snapshots (cp copies a file at no cost)")
@@ -187,7 +188,7 @@ def _exchange(parts: StateParts, resolved: ResolvedPath, directory: Directory, s
 
 
 def set_quota(parts: StateParts, command: m.SetQuota) -> m.QuotaReply:
-    check_changeable(command.path)
+    parts.namespace.check_changeable(command.path)
     node = parts.namespace.find(command.path)
     if isinstance(node, File):
         raise NotADirectory(f"{shown(command.path)} is a file; quotas are for directories")

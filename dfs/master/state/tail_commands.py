@@ -30,8 +30,7 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     resolved = parts.namespace.locate(command.path)
     file = resolved.node
     if parts.restore is not None:
-        for name in (resolved, *resolved.aliases):
-            parts.restore.check(name.path)
+        parts.restore.check(resolved.path)
     if isinstance(file, Directory):
         raise IsADirectory(f"{shown(command.path)} is a directory; only files can be appended to")
     if file is not None:
@@ -102,7 +101,7 @@ def commit_tail(parts: StateParts, command: CommitTail) -> Done:
             packed = command.handle  # the single-chunk form
         size = file.size + command.length
         # The new extent list takes over the old list's chunk references, so the old content is not released.
-        content = File(0, 0, parts.now_us, parts.now_us, file.attributes, size, packed)
+        content = File(0, 0, parts.now_us, parts.now_us, file.attributes, size, packed, hole_size=file.hole_size)
         if parts.level >= LEVEL_INODES:
             content.mtime_us, content.mtime_rest_ns = _time_of_last_record(parts, command, tail, file)
         parts.namespace.set_content(resolved, content)

@@ -18,10 +18,11 @@ import msgspec
 
 from dfs.errors import LimitExceeded, TailOpen
 from dfs.ids import ChunkHandle, ServerId
+from dfs.master.state.detached import detached_name, is_detached
 from dfs.master.state.nodes import File
 from dfs.net import messages as m
 from dfs.net.parts import TIME_NOW, AppenderState
-from dfs.paths import is_below, shown
+from dfs.paths import INODE_MARK, ROOT, is_below, parent, shown
 
 OPEN_TAILS_MAX = 10_000  # files being appended to concurrently
 VERSIONS_MAX = 64  # prefix versions kept per file; a reader of one of them can continue during appends
@@ -109,7 +110,8 @@ class TailTable:
         """Return (path, tail) for each name at or below `path` of a file with an open tail."""
         if not self._above[path]:
             return []
-        return [(name, self._open[known]) for name, known in self._names.items() if is_below(name, path)]
+        names = (name for name in self._names if is_below(name, path) and is_detached(name) == is_detached(path))
+        return [(name, self._open[self._names[name]]) for name in names]
 
     def check_sealed(self, command: m.Mutation) -> None:
         """Raise `TailOpen` if the command must wait until a tail at or below one of its paths is sealed."""
@@ -294,7 +296,9 @@ def named_paths(command: m.Mutation) -> Iterator[str]:
 
 
 def _with_ancestors(path: str) -> Iterator[str]:
+    """Yield a path and the directories above it. A detached path is not below the root."""
+    top = INODE_MARK + detached_name(path) if is_detached(path) else ROOT
     yield path
-    while path != "/":
-        path = path.rpartition("/")[0] or "/"
+    while path != top:
+        path = parent(path)
         yield path

@@ -9,10 +9,13 @@ from dfs import errors
 from dfs.feature_level import LEVEL_EMPTY_TARGETS, LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state import extents
 from dfs.master.state.attributes import DIRECTORY_MODE, changed, creator_of, make_attributes, new_file
-from dfs.master.state.namespace import ResolvedPath, check_names, files_below, is_detached, status_of
+from dfs.master.state.detached import is_detached
+from dfs.master.state.namespace import ResolvedPath, files_below
 from dfs.master.state.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
+from dfs.master.state.path_bounds import check_names
 from dfs.master.state.quotas import Growth
+from dfs.master.state.statuses import status_of
 from dfs.master.state.symlinks import follow
 from dfs.net import messages as m
 from dfs.net.parts import TIME_NOW, Kind, NewAttributes
@@ -153,7 +156,9 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
     for file in files_below(node):
         parts.chunks.reference_file(file.extents, file.replication)
     if isinstance(node, File) and target.node is not None:
-        content = File(0, 0, parts.now_us, parts.now_us, node.attributes, node.size, node.extents)
+        content = File(
+            0, 0, parts.now_us, parts.now_us, node.attributes, node.size, node.extents, hole_size=node.hole_size
+        )
         parts.namespace.put(target, content, parts.now_us)
     else:
         parts.namespace.link(target, parts.namespace.copy(node, parts.now_us), parts.now_us)
@@ -190,14 +195,15 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
         raise errors.InvalidArgument(
             f"trash entry {trash_id} was deleted from {shown(entry.path)}, not {shown(command.path)}"
         )
-    resolved = parts.namespace.locate(follow(parts, entry.path, is_followed=False), parents=True)
+    path = follow(parts, entry.path, is_followed=False)
+    if parts.restore is not None:
+        parts.restore.check(path)
+    resolved = parts.namespace.locate(path, parents=True)
     if resolved.node is not None:
         raise errors.AlreadyExists(f"{shown(resolved.path)} exists again; rename it, then undelete")
     node = entry.node
     if parts.level >= LEVEL_INODES:
         check_names(resolved.path, node)
-    if parts.restore is not None:
-        parts.restore.check(resolved.path)
     missing = len(resolved.missing)
     parts.quotas.check((Growth(resolved, missing + count_nodes(node), stored_size_of(node)),))
     parts.require_total(missing, stored_size_of(node))  # nodes in the trash already count towards the limit
@@ -256,8 +262,8 @@ def check_subtree(node: Node, path: str) -> None:
         )
 
 
-def existing(parts: StateParts, path: str) -> tuple[ResolvedPath, Node]:
-    resolved = parts.namespace.locate(path)
+def existing(parts: StateParts, path: str, *, with_aliases: bool = True) -> tuple[ResolvedPath, Node]:
+    resolved = parts.namespace.locate(path, with_aliases=with_aliases)
     if resolved.node is None:
         raise errors.NotFound(f"{shown(path)} does not exist")
     return resolved, resolved.node

@@ -13,92 +13,13 @@ import pytest
 
 from dfs.errors import Conflict, InvalidName, NotFound, Overloaded
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
-from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.master.export import export_lines, import_pieces
-from dfs.master.raft_state import MasterState
-from dfs.master.state import expiry, index_build, inodes, restore, sharing
-from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, PutServer, RaiseLevel
+from dfs.ids import ChunkHandle
+from dfs.master.state import inodes
+from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, RaiseLevel
 from dfs.net import messages as m
-from dfs.net.parts import HOLE_NUMBER, CallId, Kind, NewAttributes, NewChunk, NewExtent, PackedFile
+from dfs.net.parts import HOLE_NUMBER, Kind, NewAttributes, NewExtent, PackedFile
 from dfs.paths import at_inode, decode_name
-
-SERVERS = (ServerId(b"c" * 16),)
-SESSION = SessionId(b"s" * 16)
-
-
-class Master:
-    """A state and one client. With `reloads`, a twin is rebuilt from an export before every command."""
-
-    def __init__(self, level=LEVEL, *, reloads=False):
-        self.state, self.sequence, self.reloads, self.now_ms = MasterState(replication=1), 0, reloads, 1000
-        self.apply(PutServer(SERVERS[0], "c", "h:1", ""))
-        self.apply(RaiseLevel(level))
-
-    def apply(self, command):
-        twin = MasterState()
-        if self.reloads:
-            twin.load(import_pieces(list(export_lines(self.state.dump(), cluster="c", log_index=1))))
-        reply = self.state.apply(self.now_ms, command)
-        assert self.state.fault is None, self.state.fault
-        self.state.check_invariants()
-        if self.reloads:
-            assert twin.apply(self.now_ms, command) == reply
-            assert list(twin.dump()) == list(self.state.dump())
-        return reply
-
-    def send(self, kind, *arguments, **keywords):
-        self.sequence += 1
-        command = kind(CallId(SESSION, self.sequence, self.sequence), *arguments, **keywords)
-        while getattr(reply := self.apply(command), "code", "") == "overloaded":
-            pass
-        return reply
-
-    def do(self, kind, *arguments, **keywords):
-        reply = self.send(kind, *arguments, **keywords)
-        assert not isinstance(reply, m.ErrorReply), reply
-        return getattr(reply, "status", reply)
-
-    def error(self, kind, *arguments, **keywords):
-        return getattr(self.send(kind, *arguments, **keywords), "code", None)
-
-    def content(self, size):
-        handle = ChunkHandle((self.sequence + 1).to_bytes(16, "big"))
-        return (NewChunk(handle, size, 7, SERVERS),), (NewExtent(0, 0, size),)
-
-    def put(self, path, size=10, **keywords):
-        return self.do(m.CommitFile, path, *self.content(size), 1, overwrite=True, parents=True, **keywords)
-
-    def append(self, path, size):
-        return self.do(m.AppendExtents, path, *self.content(size))
-
-    def stat(self, path):
-        while True:
-            try:
-                return self.state.stat(self.state.followed(m.Stat(path, is_itself=True)).path)
-            except Overloaded:
-                self.apply(ExpireTrash(0))
-
-    def keep_open(self, *numbers):
-        if (command := self.state.plan_pins(numbers)) is not None:
-            assert self.apply(command) == m.Done()
-
-    def serve(self, seconds):
-        self.apply(ExpireLocks(m.HOLDER_SILENCE_MS, seconds * 1000, 1))
-        self.settle()
-
-    def settle(self):
-        while self.state._parts.has_steps:
-            self.apply(ExpireTrash(0))
-
-
-@pytest.fixture
-def tiny_steps(monkeypatch):
-    for module in (expiry, index_build, restore, sharing):
-        monkeypatch.setattr(module, "STEP_MAX", 1)
-    monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 2)
-    monkeypatch.setattr(index_build, "_PAGE", 2)
-    monkeypatch.setattr(restore, "_PAGE", 2)
-    monkeypatch.setattr(inodes, "BLOCK_SIZE_MAX", 40)
+from tests.support.in_process.single_master import SERVERS, Master
 
 
 def test_index_matches_a_dict(monkeypatch):

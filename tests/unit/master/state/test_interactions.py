@@ -6,23 +6,19 @@ The randomized test applies all kinds of commands to two masters, one of which i
 from __future__ import annotations
 
 from random import Random
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from dfs.errors import DfsError, InvalidName
+from dfs.errors import InvalidName
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state import sharing, tails
+from dfs.master.state import content_commands, sharing, tails
 from dfs.master.state.commands import (
     BeginTail,
     CommitTail,
-    ExpireSessions,
     ExpireTrash,
-    ForgetAppenders,
     PutServer,
     RaiseLevel,
     encode_command,
@@ -31,10 +27,9 @@ from dfs.master.state.parts import SIZE_TOTAL_MAX
 from dfs.master.state.tails import named_paths
 from dfs.net import messages as m
 from dfs.net import parts
-from dfs.paths import join
-from tests.support.doubles.naive_attributes import PRESENT, NaiveDirectory
-from tests.support.doubles.naive_state import NaiveFile
-from tests.support.doubles.state_commands import KEEP_MS, SESSIONS, Chooser, tree_of, with_present, without_sessions
+from tests.differential.differences import seeds
+from tests.support.doubles.state_chooser import StateChooser
+from tests.support.doubles.state_commands import KEEP_MS, SESSIONS, with_present, without_sessions
 from tests.support.doubles.state_commands import SERVERS as MODEL_SERVERS
 
 SERVERS = tuple(ServerId(bytes([number]) * 16) for number in (1, 2, 3))
@@ -198,74 +193,6 @@ def test_repack_keeps_concurrent_attribute_changes() -> None:
 # --- random histories of all commands
 
 
-def model_view(state: MasterState) -> Any:
-    """Return a stand-in for the reference model, with the fields that a `Chooser` reads."""
-    snapshots: dict[str, dict[str, Any]] = {}
-    for item in state.list_snapshots("/", ("", ""))[0]:
-        tree = _nodes(state, join(join(item.directory, ".snapshot"), item.name))
-        snapshot_dir = snapshots.setdefault(item.directory, {})
-        snapshot_dir[item.name] = SimpleNamespace(
-            tree={"" if path == "/" else path: node for path, node in tree.items()}
-        )
-    trash = {entry.trash_id: entry for entry in state.list_trash(0, 1000)[0]}
-    chunks = {handle: state.chunk(handle) for handle, _ in state.chunks.chunks()}
-    servers = {server.server_id: server for server in state.servers()}
-    return SimpleNamespace(
-        tree=_nodes(state), snapshots=snapshots, trash=trash, chunks=chunks, servers=servers, level=state.level
-    )
-
-
-def _nodes(state: MasterState, root: str = "") -> dict[str, NaiveFile | int]:
-    return {
-        path: NaiveFile(*shape) if len(shape) > 2 else NaiveDirectory(*shape)  # type: ignore[arg-type,misc]  # as tree_of makes them
-        for path, shape in tree_of(state, root).items()
-    }
-
-
-class TailChooser(Chooser):
-    """A `Chooser` that also generates record append commands."""
-
-    def __init__(self, rng: Random, state: MasterState) -> None:
-        super().__init__(rng, model_view(state), present=PRESENT)
-        self.state = state
-
-    def tail(self) -> m.Message:
-        rng, opened = self.rng, self.state.tails.all()
-        what = rng.randrange(12)
-        if what == 0:
-            return ForgetAppenders(rng.choice([0, 1, 900, 5_000]), rng.choice([0, 1, 9]))
-        if what == 1:
-            return ExpireSessions(rng.choice([0, 60_000]), 1)
-        if what < 7 or not opened:
-            return self.begin()
-        return self.seal(rng.choice(opened).path, is_valid=rng.random() < 0.9)
-
-    def begin(self) -> BeginTail:
-        rng, path = self.rng, self.path(fresh=self.rng.random() < 0.3)
-        try:
-            status = self.state.stat(path)
-            inode, version = status.inode, status.version
-        except DfsError:
-            inode = version = 0
-        handle = ChunkHandle(self.next_number.to_bytes(16, "big"))
-        self.next_number += 1
-        servers = rng.sample(MODEL_SERVERS[:3], rng.randint(1, 3))
-        return BeginTail(
-            path, inode, version + (rng.random() < 0.05), rng.choice([handle] * 9 + [self.handle()]), (*servers,), 9
-        )
-
-    def seal(self, path: str, *, is_valid: bool = True) -> CommitTail:
-        """Return a valid seal of an open tail, or one with a random handle unless `is_valid`."""
-        rng, tail = self.rng, self.state.tails.at(path)
-        assert tail is not None
-        length = rng.choice([0, 1, 5, 9])
-        servers = tail.servers[rng.randrange(len(tail.servers)) :] if length else ()
-        ids = [bytes([number]) * 16 for number in range(4)]
-        known = [parts.AppenderState(name, rng.randrange(9), (rng.randrange(9),)) for name in rng.sample(ids, 2)]
-        handle = tail.handle if is_valid else self.handle()
-        return CommitTail(path, handle, length, 5 if length else 0, servers, (*known,), (*rng.sample(ids, 2),))
-
-
 class Mixture:
     """Two masters that apply the same commands. The second is occasionally reloaded from a checkpoint."""
 
@@ -273,7 +200,7 @@ class Mixture:
         self.rng = rng
         self.reloads_always = rng.random() < 0.2
         self.first, self.second = (MasterState(trash_keep_ms=KEEP_MS, replication=2) for _ in range(2))
-        self.chooser = TailChooser(rng, self.first)
+        self.chooser = StateChooser(rng, self.first)
         self.now_ms = 1_000
         self.sequences = dict.fromkeys(SESSIONS, 0)
         for server_id in MODEL_SERVERS[:3]:
@@ -298,10 +225,7 @@ class Mixture:
 
     def step(self) -> None:
         chooser, first = self.chooser, self.first
-        chooser.model = model_view(first)
-        what, session, passed_ms, extra = chooser.step()
-        if self.rng.random() < 0.35:
-            what = chooser.tail()
+        what, session, passed_ms, extra = chooser.mixed()
         self.now_ms += passed_ms
         if isinstance(what, m.Message):
             command = what
@@ -310,14 +234,16 @@ class Mixture:
             sequence = self.sequences[session]
             command = with_present(first, what(parts.CallId(session, sequence, max(1, sequence - 3))))
         before = without_sessions(first)
-        has_waited = self.waits
+        has_waited, is_idle = self.waits, not first._parts.has_steps  # pending work continues after any command
         reply = self.apply(command)
         if isinstance(reply, m.ErrorReply):
-            assert self.waits > has_waited or without_sessions(first) == before, "an error changed something"
+            assert self.waits > has_waited or not is_idle or without_sessions(first) == before, (
+                "an error changed something"
+            )
         elif isinstance(command, m.Mutation):
-            after = list(first.dump())
+            after, is_idle = list(first.dump()), not first._parts.has_steps
             assert self.apply_once(command) == reply
-            assert list(first.dump()) == after, "a replay changed something"
+            assert not is_idle or list(first.dump()) == after, "a replay changed something"
         if extra == "reload":
             self.reload()
         first.check_invariants()
@@ -349,12 +275,20 @@ def _mix(rng: Random, count: int) -> None:
     for _ in range(count):
         mixture.step()
     assert list(mixture.first.dump()) == list(mixture.second.dump())
+    for _ in range(10_000):
+        if not mixture.first._parts.has_steps:
+            return
+        assert not isinstance(mixture.first.apply(mixture.now_ms, ExpireTrash(0)), m.ErrorReply)
+    raise AssertionError("incremental work never finished")
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_mixed_commands_give_same_state_after_reload(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("seed", seeds(12))
+def test_mixed_commands_give_same_state_after_reload(
+    seed: int, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     if seed % 2:
+        request.getfixturevalue("tiny_steps")
         monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 1)
-        monkeypatch.setattr(sharing, "STEP_MAX", 1)
+        monkeypatch.setattr(content_commands, "LINKED_NAMES_MAX", 2)
     monkeypatch.setattr(tails, "IDLE_HISTORIES_MAX", 2)
-    _mix(Random(seed), 80)
+    _mix(Random(seed), 150)

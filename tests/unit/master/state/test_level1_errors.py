@@ -17,9 +17,9 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state import level1_errors
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.level1_errors import TEMPLATES, stored_text
-from dfs.master.state.namespace import shown
 from dfs.net import messages as m
 from dfs.net.parts import CallId, PackedFile
+from dfs.paths import shown
 
 SESSION = SessionId(b"s" * 16)
 PATHS = ["/a", "/it's", "/'\"\\", "/\n{path}", "/x' already exists", "/ä" * 200]

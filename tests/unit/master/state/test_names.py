@@ -12,7 +12,7 @@ from dfs.errors import InvalidName
 from dfs.feature_level import LEVEL
 from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
-from dfs.master.state import namespace
+from dfs.master.state import path_bounds
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.nodes import Directory
 from dfs.net import messages as m
@@ -117,7 +117,7 @@ def test_level_1_does_not_check_moved_paths() -> None:
 
 def test_move_is_refused_exactly_when_a_path_would_exceed_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Check random moves under small limits against a full walk, and against a freshly loaded state."""
-    for module in (paths, namespace):
+    for module in (paths, path_bounds):
         monkeypatch.setattr(module, "PATH_DEPTH_MAX", 7)
         monkeypatch.setattr(module, "PATH_SIZE_MAX", 20)
     rng, tree, outcomes = random.Random(5), Tree(), set()

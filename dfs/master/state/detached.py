@@ -1,0 +1,42 @@
+"""Internal paths of the subtrees in the trash and in the unlinked list, which let handlers treat them as live files."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dfs.paths import (
+    INODE_MARK,
+    ROOT,
+)
+
+TRASH_MARK, UNLINKED_MARK = "t", "u"
+
+
+def trash_path(trash_id: int) -> str:
+    """Return the internal path of a trash entry. Requests cannot name it; they reach it by inode."""
+    return f"{INODE_MARK}{TRASH_MARK}{trash_id}"
+
+
+def unlinked_path(number: int) -> str:
+    """Return the internal path of an entry of the unlinked list."""
+    return f"{INODE_MARK}{UNLINKED_MARK}{number}"
+
+
+def is_detached(path: str) -> bool:
+    """Whether a resolved path is in the trash or in the unlinked list."""
+    return path.startswith(INODE_MARK)
+
+
+def detached_name(path: str) -> str:
+    """Return the name under which the root of a detached path is indexed."""
+    return path[len(INODE_MARK) :].partition("/")[0]
+
+
+def unlinked_id(path: str) -> int | None:
+    """Return the ID of the entry of the unlinked list that contains `path`, if any."""
+    return int(detached_name(path)[1:]) if path.startswith(INODE_MARK + UNLINKED_MARK) else None
+
+
+def components(path: str) -> Sequence[str]:
+    """Split a live or detached path that needs no validation."""
+    return () if path == ROOT else path[len(INODE_MARK) if is_detached(path) else 1 :].split("/")

@@ -1,0 +1,159 @@
+"""Resolution of the paths in a request: inode paths (`dfs.paths.at_inode`) and symbolic links.
+
+The masters resolve them, so resolution is atomic with the request and works for clients of every release. Handlers see
+only resolved paths. The exception is `Undelete`, whose path refers to the namespace at the time of deletion.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from dfs.errors import Conflict, LinkLoop, NotADirectory, NotFound
+from dfs.feature_level import LEVEL_INODES
+from dfs.master.state.detached import is_detached
+from dfs.master.state.nodes import File
+from dfs.master.state.parts import StateParts
+from dfs.master.state.symlinks import follow
+from dfs.net import messages as m
+from dfs.net.parts import PackedFile
+from dfs.paths import INODE_MARK, ROOT, shown, split_inode
+
+# For each path field of a message, whether a link in the last component is followed. A string names a flag field of the
+# message: the link is followed unless that flag is set.
+_FOLLOWED: Final[dict[type[m.Message], dict[str, bool | str]]] = {
+    m.Stat: {"path": "is_itself"},
+    m.ListDirectory: {"path": True},
+    m.ListTree: {"path": True},
+    m.ListDirectories: {"path": True},
+    m.Locate: {"path": True},
+    m.LocateMany: {"path": True},
+    m.ListSnapshots: {"path": True},
+    m.ListQuotas: {"path": True},
+    m.OpenTail: {"path": True},
+    m.CloseTail: {"path": True},
+    m.EndTail: {"path": True},
+    m.SurveyFiles: {"path": True},
+    m.MakeDirectory: {"path": False},
+    m.RemoveDirectory: {"path": False},
+    m.Delete: {"path": False},
+    m.Rename: {"source": False, "target": False},
+    m.Copy: {"source": "recursive", "target": True},
+    m.CommitFile: {"path": True},
+    m.AppendExtents: {"path": True},
+    m.Touch: {"path": True},
+    m.SetReplication: {"path": True},
+    m.SetQuota: {"path": True},
+    m.Truncate: {"path": True},
+    m.Concat: {"target": True, "sources": True},
+    m.WriteRange: {"path": True},
+    m.CreateSnapshot: {"path": True},
+    m.RemoveSnapshot: {"path": True},
+    m.RestoreSnapshot: {"path": True},
+    m.SetAttributes: {"path": "is_itself"},
+    m.CreateFile: {"path": "is_exclusive"},
+    m.CommitMany: {"files": True},
+    m.CommitTogether: {"files": True},
+    m.Link: {"source": "is_itself", "target": False},
+    m.Exchange: {"source": False, "target": False},
+    m.CreateTemporary: {"path": True},
+}
+# The fields that may name a deleted file by its inode. All others need a live name.
+_ON_DELETED: Final[frozenset[tuple[type[m.Message], str]]] = frozenset(
+    [(kind, "path") for kind in (m.Stat, m.Locate, m.OpenTail, m.CloseTail, m.EndTail, m.Touch, m.SetAttributes)]
+    + [(kind, "path") for kind in (m.CommitFile, m.AppendExtents, m.Truncate, m.WriteRange)]
+    + [(m.Concat, "target"), (m.Copy, "source"), (m.Link, "source")]
+)
+_SHALLOW: Final = (m.Stat, m.ListDirectory, m.MakeDirectory, m.SetAttributes, m.CreateTemporary)
+MessageT = TypeVar("MessageT", bound=m.Message)
+
+
+def followed(parts: StateParts, message: MessageT) -> MessageT:
+    """Return `message` with its paths resolved.
+
+    Raise `LinkLoop`, `NotFound`, `Conflict` (an inode no longer exists) or `Overloaded` (a path is being restored).
+    """
+    is_plain = not parts.has_links and parts.restore is None  # fast path: only an inode needs resolving
+    changes: dict[str, Any] = {}
+    for field, follows in _FOLLOWED.get(type(message), {}).items():
+        value = getattr(message, field)
+        if is_plain and not (value.startswith(INODE_MARK) if isinstance(value, str) else _has_inode_path(value)):
+            continue
+        is_followed = not getattr(message, follows) if isinstance(follows, str) else follows
+        if isinstance(value, str):
+            found: Any = resolve(parts, message, field, value, is_followed)
+        elif field == "files":
+            found = tuple([_file_followed(parts, message, item) for item in value])
+        else:
+            found = tuple([resolve(parts, message, field, path, is_followed) for path in value])
+        if found != value:
+            changes[field] = found
+    if changes and isinstance(message, m.CommitFile) and (version := _implied_version(parts, message, changes["path"])):
+        changes["version"] = version
+    return msgspec.structs.replace(message, **changes) if changes else message
+
+
+def _implied_version(parts: StateParts, message: m.CommitFile, path: str) -> int:
+    """Return the current version if a commit overwrites a bare inode, so that it updates all names of that file."""
+    if message.version or not message.overwrite or parts.level < LEVEL_INODES:
+        return 0
+    if not message.path.startswith(INODE_MARK) or split_inode(message.path)[1]:
+        return 0
+    node = parts.namespace.node_at(path)
+    return node.version if isinstance(node, File) else 0
+
+
+def _is_shallow(message: m.Message) -> bool:
+    return isinstance(message, _SHALLOW) or (isinstance(message, m.ListQuotas) and message.is_effective)
+
+
+def _has_inode_path(items: tuple[str | PackedFile, ...]) -> bool:
+    return any((item if isinstance(item, str) else item.path).startswith(INODE_MARK) for item in items)
+
+
+def resolve(parts: StateParts, message: m.Message, field: str, path: str, is_followed: bool) -> str:
+    """Resolve one path of a request. A bare inode is never followed: it names a symbolic link itself."""
+    is_bare = False
+    if path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES:
+        path, is_bare = _from_inode(parts, message, field, path)
+    if parts.restore is not None:
+        parts.restore.check(path, is_shallow=_is_shallow(message))
+    if parts.has_links and not is_bare:
+        path = follow(parts, path, is_followed)
+        if parts.level >= LEVEL_INODES and is_detached(path):  # a link to `/` followed by a component with NUL
+            raise NotFound(f"{shown(path)} does not exist")
+        if parts.restore is not None:
+            parts.restore.check(path, is_shallow=_is_shallow(message))
+    return path
+
+
+def _from_inode(parts: StateParts, message: m.Message, field: str, path: str) -> tuple[str, bool]:
+    """Return the current path for a path that starts at an inode, and whether it names the inode itself."""
+    inode, rest = split_inode(path)
+    parts.require_index()
+    found = parts.namespace.path_of(inode)
+    node = None if found is None else parts.namespace.node_at(found)
+    if found is None or node is None or node.inode != inode:
+        raise Conflict(f"inode {inode} no longer exists", stale="yes")
+    if rest and isinstance(node, File):
+        raise NotADirectory(f"inode {inode} is not a directory")
+    if not is_detached(found):
+        return (rest if found == ROOT and rest else found + rest), not rest
+    if isinstance(message, m.ListQuotas):
+        return ROOT, True
+    is_kept_source = isinstance(message, m.Concat) and message.keep_sources
+    if rest or not (is_kept_source or (type(message), field) in _ON_DELETED):
+        raise NotFound(f"inode {inode} was deleted")
+    return found, True
+
+
+def _file_followed(parts: StateParts, message: m.Message, file: PackedFile) -> PackedFile:
+    """Resolve the path of one file of a multi-file commit."""
+    try:
+        path = resolve(parts, message, "files", file.path, True)
+    except (LinkLoop, NotFound):
+        if isinstance(message, m.CommitTogether) or (file.path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES):
+            raise
+        return file  # the handler fails this file and commits the others
+    return file if path is file.path else msgspec.structs.replace(file, path=path)
