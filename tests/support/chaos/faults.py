@@ -48,6 +48,7 @@ _BY_MEANS: dict[str, dict[Action, tuple[Target, ...]]] = {
         Action.JUMP_CLOCK: (Target.LEADER, Target.SERVER),
         Action.WRONG_CLOCK: (Target.FOLLOWER, Target.SERVER),
     },
+    "mounts": {},  # tests.support.chaos.mounts kills their daemons on its own schedule
 }
 MEANS = tuple(_BY_MEANS)
 

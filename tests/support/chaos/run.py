@@ -1,7 +1,7 @@
 """Run chaos tests on temporary clusters: `python -m tests.support.chaos.run --seed 1 --minutes 4`.
 
-Unlike `dfs chaos`, these runs also inject network, disk and clock faults, and have no safety limits. dfs.chaos executes
-and checks them.
+Unlike `dfs chaos`, these runs also inject network, disk and clock faults, include two FUSE mounts, and have no safety
+limits. dfs.chaos executes and checks them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dfs.chaos.scenario import Fault, plan_faults
 from dfs.chaos.session import conclude
 from dfs.clock import SYSTEM_CLOCK
 from dfs.testing.cluster import ClusterUnderTest
-from tests.support.chaos import clocks, faults, namespaces, sabotage, small_disks
+from tests.support.chaos import clocks, faults, mounts, namespaces, sabotage, small_disks
 from tests.support.chaos.clocks import Clocks
 from tests.support.chaos.faults import Means
 from tests.support.chaos.namespaces import Namespaces
@@ -70,12 +70,13 @@ def run_chaos(
     late_s: float = 0.0,
     load: Load = LOAD,
     keep: Path | None = None,
+    skipped: Sequence[str] = (),
 ) -> Report:
     """Run one seed on a new cluster. `means` selects the optional fault categories in `faults.MEANS`.
 
     Faults in `plan` that do not fit in `duration_s` plus `late_s` are skipped. `without` names a safety mechanism to
     disable (see tests.support.chaos.sabotage), to show that the checks notice. If the run is not clean, the report and
-    the daemon logs are saved in `keep`.
+    the daemon logs are saved in `keep`. `skipped` describes the omitted categories, for the report.
     """
     if plan is None:
         kinds = faults.kinds(("processes", *means))
@@ -93,13 +94,23 @@ def run_chaos(
         )
         about = About(head.run_id, config.name, True, seed, begun_ms, __version__, f"make chaos SEED={seed} MINUTES=1")
         clients = Clients(lambda: cluster.client(timeout_s=CALL_TIMEOUT_S), "/chaos", seed, duration_s, load)
+        mounted = None
+        if "mounts" in means:
+            options = f"timeout={CALL_TIMEOUT_S:g}s" + (",close=async" if without == sabotage.SYNC_CLOSE else "")
+            mounted = stack.enter_context(mounts.MountClients(cluster, directory / "mounts", seed, options))
         with Monitor(config) as monitor, clients:
             story = run.perform(clients, monitor)
+            story.skipped += skipped
+            operations = mounted.finish(story) if mounted else []
             report = conclude(about, clients, story, faults.LOSES_QUORUM)
+        if mounted:
+            report = mounts.with_mount_checks(report, operations, story, faults.LOSES_QUORUM)
         if keep is not None and report.outcome != "clean":
             write(keep, report, story, clients.history.timed)
             for name in NODES:
                 (keep / f"{name}.log").write_text(cluster.log_of(name), encoding="utf-8")
+            if mounted:
+                mounted.save(keep)
         return report
 
 
@@ -120,25 +131,29 @@ def _set_up(
     launchers = {}
     for name in NODES:
         actions = [SMALL_PAGES] if name.startswith("m") else []
-        actions += [without] if without and without not in sabotage.OF_CLIENTS else []
+        actions += [without] if without in sabotage.SAFETIES and without not in sabotage.OF_CLIENTS else []
         words = injectors.network.launcher(name) if injectors.network else ()
         launchers[name] = (*words, *(injectors.clocks.launcher(name) if injectors.clocks else ()), *launcher(*actions))
     hosts = {name: injectors.network.address(name) for name in NODES} if injectors.network else None
-    cluster = ClusterUnderTest(directory, chunk_size=CHUNK_SIZE, settings=SETTINGS, hosts=hosts, launchers=launchers)
+    settings = SETTINGS | (mounts.SETTINGS if "mounts" in means else {})
+    cluster = ClusterUnderTest(directory, chunk_size=CHUNK_SIZE, settings=settings, hosts=hosts, launchers=launchers)
     return stack.enter_context(cluster), injectors
 
 
-def possible_means() -> tuple[str, ...]:
-    """Return the optional fault categories that this machine supports, and print the others."""
+def select_means(disabled: Collection[str]) -> tuple[list[str], list[str]]:
+    """Return the optional fault categories to use, and a description of each one that is skipped."""
     needs: dict[str, tuple[Callable[[], bool], str]] = {
         "network": (namespaces.is_permitted, "root, iproute2 and network namespaces"),
         "disks": (small_disks.is_permitted, "root, loop devices and ext4"),
         "clocks": (clocks.is_possible, "a C compiler and the GNU C library"),
+        "mounts": (mounts.is_permitted, mounts.REQUIREMENTS),
     }
-    found = tuple(mean for mean, (is_possible, _) in needs.items() if is_possible())
-    for mean in needs.keys() - set(found):
-        print(f"skipping faults of category {mean}: they require {needs[mean][1]}")
-    return found
+    found = [mean for mean, (is_possible, _) in needs.items() if mean not in disabled and is_possible()]
+    return found, [
+        f"{mean}: disabled by an option" if mean in disabled else f"{mean}: requires {requirements}"
+        for mean, (_, requirements) in needs.items()
+        if mean not in found
+    ]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -148,13 +163,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seconds", type=float, default=30.0, help="duration of each run")
     parser.add_argument("--minutes", type=float, default=0.0, help="keep running further seeds for this long")
     parser.add_argument("--processes-only", action="store_true", help="skip network, disk and clock faults")
+    parser.add_argument("--no-mounts", action="store_true", help="use only library clients")
     parser.add_argument("--json", type=Path, help="append each report to this file as a JSON line")
     given = parser.parse_args(arguments)
-    means = () if given.processes_only else possible_means()
+    disabled = ["network", "disks", "clocks"] if given.processes_only else []
+    means, skipped = select_means([*disabled, "mounts"] if given.no_mounts else disabled)
     end_s, seed, is_clean = time.monotonic() + 60 * given.minutes, given.seed, True
     while True:
         kept = KEPT / f"chaos-{seed}"
-        report = run_chaos(seed, given.seconds, means=means, keep=kept)
+        report = run_chaos(seed, given.seconds, means=means, keep=kept, skipped=skipped)
         print("\n".join(lines(report)), flush=True)
         if report.outcome != "clean":
             print(f"the report and the logs of all daemons are in {kept}", flush=True)

@@ -32,6 +32,7 @@ from dfs.raft import journal
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 
 SMALL_PAGES = "small_pages"
+SYNC_CLOSE = "sync_close"  # needs no patch: the mount option close=async gives up close-to-open consistency
 PAGE_PAUSE_S = 0.05  # delay between two Locate pages, so that the file is likely to be replaced in between
 LATE_S = 1.0  # how long a write that was reported as durable is withheld
 

@@ -109,4 +109,5 @@ def test_reliability_page_sums_runs_and_lists_violations() -> None:
     ):
         assert words in text
     assert "| violations and inconclusive runs | 1 |" in text
+    assert "| runs with mounts | none; mounts were skipped |" in text
     assert "## Violations" not in page(reports[:1], "abc", "")
