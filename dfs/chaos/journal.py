@@ -343,9 +343,9 @@ def _read(path: Path) -> tuple[Head, dict[int, Step], int]:
         raise
     except OSError as error:
         raise ConfigError(f"cannot read the undo journal {path}: {error.strerror or error}") from None
-    whole = content[: content.rfind(b"\n") + 1]
+    complete = content[: content.rfind(b"\n") + 1]
     try:
-        lines = [_DECODER.decode(line) for line in whole.splitlines()]
+        lines = [_DECODER.decode(line) for line in complete.splitlines()]
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ConfigError(f"the undo journal {path} is corrupt ({error}); perform the listed steps manually") from None
     if not lines or not isinstance(lines[0], Head):
@@ -356,4 +356,4 @@ def _read(path: Path) -> tuple[Head, dict[int, Step], int]:
             steps[line.number] = line.step
         elif isinstance(line, _Done):
             steps.pop(line.number, None)
-    return lines[0], steps, len(whole)
+    return lines[0], steps, len(complete)

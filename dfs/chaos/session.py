@@ -48,7 +48,7 @@ DISK_SIZE_MIB = 256  # a tmpfs uses this much memory only while it is full
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wishes:
+class RunOptions:
     """The options of a run. `config` is None for a throw-away cluster; empty `kinds` means all supported faults."""
 
     config: ClusterConfig | None
@@ -68,7 +68,7 @@ class Wishes:
 class Plan:
     """The plan of a run. Each of `steps` has the keys begin_s, end_s, fault, targets and action."""
 
-    wishes: Wishes
+    options: RunOptions
     seed: int
     faults: tuple[Fault, ...]
     nodes: tuple[Node, ...]
@@ -77,17 +77,17 @@ class Plan:
 
     def summary(self) -> Iterator[str]:
         """Yield the lines that the user sees before confirming the run."""
-        wishes = self.wishes
-        if wishes.config is None:
+        options = self.options
+        if options.config is None:
             yield f"a throw-away cluster on this machine: {MASTERS} masters, {CHUNK_SERVERS} chunk servers"
         else:
-            yield f"cluster {wishes.config.name!r} of {wishes.config.source}"
+            yield f"cluster {options.config.name!r} of {options.config.source}"
             yield from (f"  {node.name}: {node.where}" for node in self.nodes)
         kinds = ", ".join(sorted({str(fault.kind) for fault in self.faults})) or "none"
-        yield f"{count_text(len(self.faults), 'fault')} in {wishes.duration_s:g} s, seed {self.seed}: {kinds}"
+        yield f"{count_text(len(self.faults), 'fault')} in {options.duration_s:g} s, seed {self.seed}: {kinds}"
         yield (
-            f"at most one master and {count_text(wishes.servers_max, 'chunk server')} are down at a time, each for"
-            f" {wishes.outage_s[0]:g} to {wishes.outage_s[1]:g} s; existing files are not modified"
+            f"at most one master and {count_text(options.servers_max, 'chunk server')} are down at a time, each for"
+            f" {options.outage_s[0]:g} to {options.outage_s[1]:g} s; existing files are not modified"
         )
 
     def lines(self) -> Iterator[str]:
@@ -102,9 +102,9 @@ class Plan:
     def as_json(self) -> dict[str, Any]:
         """Return the plan with stable keys."""
         return {
-            "cluster": None if self.wishes.config is None else self.wishes.config.name,
+            "cluster": None if self.options.config is None else self.options.config.name,
             "seed": self.seed,
-            "duration_s": self.wishes.duration_s,
+            "duration_s": self.options.duration_s,
             "nodes": [{"name": node.name, "where": node.where} for node in self.nodes],
             "steps": list(self.steps),
             "refusals": list(self.refusals),
@@ -114,61 +114,61 @@ class Plan:
 # --- planning
 
 
-def plan(wishes: Wishes) -> Plan:
+def plan(options: RunOptions) -> Plan:
     """Return the plan of a run, including any reasons to refuse it. Does not modify the cluster."""
-    seed = secrets.randbelow(SEED_MAX) if wishes.seed is None else wishes.seed
-    if wishes.config is None:
-        return _plan_throw_away(wishes, seed)
-    nodes = _find_nodes(wishes, wishes.config)
+    seed = secrets.randbelow(SEED_MAX) if options.seed is None else options.seed
+    if options.config is None:
+        return _plan_throw_away(options, seed)
+    nodes = _find_nodes(options, options.config)
     kinds = [  # those that some daemon supports; any master may become the leader
         kind
-        for kind in wishes.kinds or NON_DESTRUCTIVE
+        for kind in options.kinds or NON_DESTRUCTIVE
         if any(node.is_master is kind.target.is_master and kind.action in node.injectors for node in nodes)
     ]
-    faults = plan_faults(seed, wishes.duration_s, kinds, wishes.outage_s, wishes.servers_max)
-    view, least_replicated = _inspect(wishes.config, kinds)
-    found = refusals(view, kinds, wishes.servers_max, least_replicated)
-    destructive = [str(kind) for kind in wishes.kinds if kind in DESTRUCTIVE]
+    faults = plan_faults(seed, options.duration_s, kinds, options.outage_s, options.servers_max)
+    view, least_replicated = _inspect(options.config, kinds)
+    found = refusals(view, kinds, options.servers_max, least_replicated)
+    destructive = [str(kind) for kind in options.kinds if kind in DESTRUCTIVE]
     if destructive:
         found.append(f"{', '.join(destructive)} could destroy stored data; use --throw-away")
     if not nodes:
         found.append("found no running daemon of `dfs up` on this machine; use --pid, --systemd or --stop-command")
     elif not faults:
         found.append("the plan has no faults; increase --for, or select other faults or daemons")
-    found += _conflicting_runs(wishes.config)
+    found += _conflicting_runs(options.config)
     steps = tuple(step for fault in faults for step in _steps(fault, nodes, view.leader))
-    return Plan(wishes, seed, faults, tuple(nodes), steps, tuple(found))
+    return Plan(options, seed, faults, tuple(nodes), steps, tuple(found))
 
 
-def _plan_throw_away(wishes: Wishes, seed: int) -> Plan:
+def _plan_throw_away(options: RunOptions, seed: int) -> Plan:
     """Plan a run on a throw-away cluster. Its daemons do not exist yet, so the steps name roles instead."""
     possible = [kind for kind in (*NON_DESTRUCTIVE, *DESTRUCTIVE) if kind.action is not Action.FILL or _may_mount()]
-    kinds = [kind for kind in possible if not wishes.kinds or kind in wishes.kinds]
-    faults = plan_faults(seed, wishes.duration_s, kinds, wishes.outage_s, wishes.servers_max)
+    kinds = [kind for kind in possible if not options.kinds or kind in options.kinds]
+    faults = plan_faults(seed, options.duration_s, kinds, options.outage_s, options.servers_max)
     found = [] if faults else ["the plan has no faults; increase --for, or select other faults"]
-    found += [f"{kind} requires permission to mount a tmpfs" for kind in wishes.kinds if kind not in possible]
-    if wishes.servers_max > REPLICATION - 1:
+    found += [f"{kind} requires permission to mount a tmpfs" for kind in options.kinds if kind not in possible]
+    if options.servers_max > REPLICATION - 1:
         found.append(f"with replication {REPLICATION}, --servers-down must be at most {REPLICATION - 1}")
     steps = tuple(
         _step(fault, count_text(fault.count, fault.kind.target.value), "selected during the run") for fault in faults
     )
-    return Plan(wishes, seed, faults, (), steps, tuple(found))
+    return Plan(options, seed, faults, (), steps, tuple(found))
 
 
-def _find_nodes(wishes: Wishes, config: ClusterConfig) -> list[Node]:
+def _find_nodes(options: RunOptions, config: ClusterConfig) -> list[Node]:
     """Return the controllable daemons. In order of precedence: --pid, commands, --systemd, `dfs up` pid files."""
     found = {node.name: node for node in local_nodes(config)}
-    if wishes.has_systemd:
+    if options.has_systemd:
         found |= {node.name: node for node in systemd_nodes(config)}
-    wishes.commands.check()
-    if wishes.commands != Commands():
-        names = wishes.names or config.nodes
-        found |= {node.name: node for node in command_nodes(config, wishes.commands, names)}
-    found |= {name: process_node(config, name, pid) for name, pid in wishes.pids}
-    unknown = [name for name in wishes.names if name not in found]
+    options.commands.check()
+    if options.commands != Commands():
+        names = options.names or config.nodes
+        found |= {node.name: node for node in command_nodes(config, options.commands, names)}
+    found |= {name: process_node(config, name, pid) for name, pid in options.pids}
+    unknown = [name for name in options.names if name not in found]
     if unknown:
         raise InvalidArgument(f"cannot control {unknown[0]}; controllable daemons: {', '.join(found) or 'none'}")
-    return [node for name, node in sorted(found.items()) if not wishes.names or name in wishes.names]
+    return [node for name, node in sorted(found.items()) if not options.names or name in options.names]
 
 
 def _inspect(config: ClusterConfig, kinds: Sequence[FaultKind]) -> tuple[ClusterView, LeastReplicated]:
@@ -215,28 +215,28 @@ def _conflicting_runs(config: ClusterConfig, run_id: str = "") -> list[str]:
 # --- running
 
 
-def run(wishes: Wishes, planned: Plan, directory: Path | None, say: Callable[[str], None]) -> tuple[Report, Path]:
+def run(options: RunOptions, planned: Plan, directory: Path | None, say: Callable[[str], None]) -> tuple[Report, Path]:
     """Execute the plan, undo all faults, check the history, and return the report and its directory."""
     begun_ms = SYSTEM_CLOCK.wall_ms()
     run_id = f"{time.strftime('%Y%m%d-%H%M%S', time.localtime(begun_ms / 1000))}-{secrets.token_hex(2)}"
-    config = wishes.config or _throw_away_config()
+    config = options.config or _throw_away_config()
     head = Head(run_id, config.name, tuple(m.address for m in config.masters), str(config.source), begun_ms)
     try:
         journal = Journal.begin(state_directory(), head)
     except BaseException:
-        if wishes.config is None:
+        if options.config is None:
             shutil.rmtree(config.source.parent, ignore_errors=True)
         raise
     try:
         if found := _conflicting_runs(config, run_id):
             raise Conflict("; ".join(found))
         about = About(
-            run_id, config.name, wishes.config is None, planned.seed, begun_ms, __version__, _repeat_command(planned)
+            run_id, config.name, options.config is None, planned.seed, begun_ms, __version__, _repeat_command(planned)
         )
         ended = signal.getsignal(signal.SIGTERM)
         # Handle SIGHUP like SIGTERM, so that closing the terminal still undoes the faults.
         with handled(ended if callable(ended) else signal.SIG_DFL, [signal.SIGHUP]):
-            report, story_and_calls = _break(wishes, planned, config, journal, about, say)
+            report, story_and_calls = _break(options, planned, config, journal, about, say)
     finally:
         with handled(signal.SIG_IGN):  # signals must not interrupt the undo
             failures = undo_all(journal)
@@ -249,16 +249,21 @@ def run(wishes: Wishes, planned: Plan, directory: Path | None, say: Callable[[st
 
 
 def _break(
-    wishes: Wishes, planned: Plan, config: ClusterConfig, journal: Journal, about: About, say: Callable[[str], None]
+    options: RunOptions,
+    planned: Plan,
+    config: ClusterConfig,
+    journal: Journal,
+    about: About,
+    say: Callable[[str], None],
 ) -> tuple[Report, Any]:
     nodes: Sequence[Node] = planned.nodes
-    if wishes.config is None:
+    if options.config is None:
         say("starting a throw-away cluster")
         with_disks = any(fault.kind.action is Action.FILL for fault in planned.faults)
         nodes = local_nodes(config, _start_throw_away(config, journal, with_disks=with_disks))
     root = f"{ROOT_PREFIX}{about.run_id}"
     journal.add(RemoveTree(root, str(config.source)))
-    access, timeout_s = ClusterAccess.from_config(config), wishes.timeout_s or config.client_timeout_s
+    access, timeout_s = ClusterAccess.from_config(config), options.timeout_s or config.client_timeout_s
 
     def make_client() -> DfsClient:
         return DfsClient(access, timeout_s=timeout_s)
@@ -266,7 +271,7 @@ def _break(
     def say_when(at_s: float, words: str) -> None:
         say(f"{at_s:7.1f} s  {words}")
 
-    chaos = ChaosRun(nodes, planned.faults, wishes.duration_s, wishes.servers_max, journal=journal, say=say_when)
+    chaos = ChaosRun(nodes, planned.faults, options.duration_s, options.servers_max, journal=journal, say=say_when)
 
     def stop(number: int, _frame: FrameType | None) -> None:
         """Stop the run gracefully on a termination signal."""
@@ -275,7 +280,7 @@ def _break(
         chaos.stop(f"by {signal.Signals(number).name}")
 
     say(f"starting clients in {root} on cluster {config.name!r}; Ctrl-C stops the run and undoes all faults")
-    with Monitor(config) as monitor, Clients(make_client, root, planned.seed, wishes.duration_s, Load()) as clients:
+    with Monitor(config) as monitor, Clients(make_client, root, planned.seed, options.duration_s, Load()) as clients:
         with handled(stop):
             story = chaos.perform(clients, monitor)
         say("verifying the final state")
@@ -334,16 +339,16 @@ def conclude(about: About, clients: Clients, story: Story, excuses: Collection[s
 
 def _repeat_command(planned: Plan) -> str:
     """Return the command that repeats a plan."""
-    wishes = planned.wishes
-    words = ["dfs", "chaos", "run", "--seed", str(planned.seed), "--for", f"{wishes.duration_s:g}s"]
-    words += ["--throw-away"] if wishes.config is None else ["--config", str(wishes.config.source)]
-    words += [word for kind in wishes.kinds for word in ("--fault", str(kind))]
-    words += ["--outage-min", f"{wishes.outage_s[0]:g}s", "--outage-max", f"{wishes.outage_s[1]:g}s"]
-    words += ["--servers-down", str(wishes.servers_max)]
-    words += [word for name in wishes.names for word in ("--node", name)]
-    words += [word for name, pid in wishes.pids for word in ("--pid", f"{name}={pid}")]
-    words += ["--systemd"] if wishes.has_systemd else []
-    for key, template in asdict(wishes.commands).items():
+    options = planned.options
+    words = ["dfs", "chaos", "run", "--seed", str(planned.seed), "--for", f"{options.duration_s:g}s"]
+    words += ["--throw-away"] if options.config is None else ["--config", str(options.config.source)]
+    words += [word for kind in options.kinds for word in ("--fault", str(kind))]
+    words += ["--outage-min", f"{options.outage_s[0]:g}s", "--outage-max", f"{options.outage_s[1]:g}s"]
+    words += ["--servers-down", str(options.servers_max)]
+    words += [word for name in options.names for word in ("--node", name)]
+    words += [word for name, pid in options.pids for word in ("--pid", f"{name}={pid}")]
+    words += ["--systemd"] if options.has_systemd else []
+    for key, template in asdict(options.commands).items():
         words += [f"--{key}-command", template] if template else []
     return shlex.join(words)
 

@@ -95,9 +95,9 @@ class Chart:
         labels = []
         for moment in self._timeline.moments:
             description = f"{moment.fault.replace('-', ' ')} {', '.join(moment.targets)}"
-            width, struck = LETTER * len(description), self._x(moment.struck_s)
-            x = min(struck + 4, self._width - RIGHT - width)
-            lane = next((number for number, free in enumerate(free_from) if free <= min(struck, x)), len(free_from))
+            width, injected = LETTER * len(description), self._x(moment.struck_s)
+            x = min(injected + 4, self._width - RIGHT - width)
+            lane = next((number for number, free in enumerate(free_from) if free <= min(injected, x)), len(free_from))
             free_from[lane : lane + 1] = [max(self._x(moment.whole_s), x + width) + 8]
             labels.append((description, x, lane))
         return labels
@@ -149,14 +149,14 @@ class Chart:
     def _faults(self) -> Iterator[str]:
         for moment, (description, x, lane) in zip(self._timeline.moments, self._labels, strict=True):
             colour = FAULTS.get(moment.fault.partition("-")[0], "#444444")
-            struck, lifted, whole = map(self._x, (moment.struck_s, moment.lifted_s, moment.whole_s))
+            injected, undone, recovered = map(self._x, (moment.struck_s, moment.lifted_s, moment.whole_s))
             for top in (self._rates_top, self._latency_top):
-                yield _box(struck, top, max(lifted - struck, 1.5), PANEL, colour, 0.16)
-                yield _box(lifted, top, max(whole - lifted, 0.5), PANEL, colour, 0.06)
+                yield _box(injected, top, max(undone - injected, 1.5), PANEL, colour, 0.16)
+                yield _box(undone, top, max(recovered - undone, 0.5), PANEL, colour, 0.06)
             y = TOP + lane * LANE
-            yield _box(struck, y + 1, max(lifted - struck, 3), LANE - 3, colour, 0.35)
-            yield _box(lifted, y + 1, max(whole - lifted, 1), LANE - 3, colour, 0.14)
-            yield _line(struck, y + LANE - 2, struck, self._rates_top, colour, 0.7, "2,3")
+            yield _box(injected, y + 1, max(undone - injected, 3), LANE - 3, colour, 0.35)
+            yield _box(undone, y + 1, max(recovered - undone, 1), LANE - 3, colour, 0.14)
+            yield _line(injected, y + LANE - 2, injected, self._rates_top, colour, 0.7, "2,3")
             yield _text(x, y + LANE - 6, description, weight="bold")
 
     def _gaps(self) -> Iterator[str]:

@@ -57,7 +57,7 @@ def duration_text(seconds: float) -> str:
 
 _EVENT = re.compile(r"\S+Z [A-Z]+ \S+ \S+ (\w+)(.*)")
 _WHY = re.compile(r'\b(?:reason|why)=(?:"((?:[^"\\]|\\.)*)"|(\S+))')
-_SILENT = re.compile(r" silent=([^\s\"]+)")
+_UNRESPONSIVE = re.compile(r" silent=([^\s\"]+)")
 _REPORTED = re.compile(r"dfs: (?:(?:master|chunk): )?(.+)")
 _ESCAPED = re.compile(r"\\([\"\\])")
 _LIFECYCLE_EVENTS = frozenset({"master_started", "master_stopped", "serving", "stopped"})
@@ -92,8 +92,8 @@ def join_failure_in(lines: Sequence[str]) -> str:
         resolved |= _RESOLVED_BY.get(event, set())
         if event in resolved:
             continue
-        if event == "master_cannot_join" and (silent := _SILENT.search(line)):
-            names = silent[1].replace(",", ", ")
+        if event == "master_cannot_join" and (unresponsive := _UNRESPONSIVE.search(line)):
+            names = unresponsive[1].replace(",", ", ")
             return f"{why}. No reply from {names}: start them, or restart them if cluster.ini has changed"
         if event in _JOIN_FAILURES or (event == "address_not_ready" and not has_started):
             return why

@@ -25,8 +25,8 @@ from pathlib import Path
 from dfs.config import load_config
 from dfs.local.cluster import LocalCluster
 
-act, config, told, name = sys.argv[1:]
-with open(told, "a") as file:
+act, config, calls, name = sys.argv[1:]
+with open(calls, "a") as file:
     print(act, name, file=file)
 getattr(LocalCluster(load_config(Path(config))), act)(name)
 """
@@ -34,14 +34,14 @@ getattr(LocalCluster(load_config(Path(config))), act)(name)
 
 def test_records_lost_by_a_seal_are_detected(tmp_path: Path) -> None:
     """The chunk servers keep appending after a seal. Faults are injected through user-supplied commands."""
-    script, told, report = tmp_path / "act.py", tmp_path / "told", tmp_path / "report"
+    script, calls, report = tmp_path / "act.py", tmp_path / "calls", tmp_path / "report"
     script.write_text(ACT)
     launchers = dict.fromkeys(("c1", "c2", "c3"), launcher("sealing_fence"))
     with ClusterUnderTest(tmp_path, settings=SETTINGS, chunk_servers=3, launchers=launchers) as cluster:
         run = ["--yes", "--seed", "5", "--for", "12s", "--outage-min", "500ms", "--outage-max", "1s"]
         run += ["--fault", "kill-leader", "--report", str(report)]
         for act in ("kill", "start"):
-            words = [sys.executable, "-P", str(script), act, str(cluster.config_path), str(told)]
+            words = [sys.executable, "-P", str(script), act, str(cluster.config_path), str(calls)]
             run += [f"--{act}-command", shlex.join(words) + " {name}"]
         done = subprocess.run(
             [sys.executable, "-P", "-m", "dfs", "chaos", "run", *run],
@@ -58,5 +58,5 @@ def test_records_lost_by_a_seal_are_detected(tmp_path: Path) -> None:
     broken = {one["name"]: one["broken"] for one in found["verdict"]["promises"]}
     assert "was acknowledged at" in broken[LOST][0]
     assert not list((tmp_path / "state").rglob("*.undo")), "all faults were undone despite the violation"
-    (killed, name), started = (line.split() for line in told.read_text().splitlines()[:2])
+    (killed, name), started = (line.split() for line in calls.read_text().splitlines()[:2])
     assert (killed, started) == ("kill", ["start", name])

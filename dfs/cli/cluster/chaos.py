@@ -17,7 +17,7 @@ from dfs.cli.group import Command, F, SubcommandGroup, json_option, pass_cli
 from dfs.cli.quantities import Count
 
 if TYPE_CHECKING:
-    from dfs.chaos.session import Wishes
+    from dfs.chaos.session import RunOptions
 
 EXIT_REFUSED: Final = 2  # the run was refused before any fault, or was inconclusive
 DURATION_S_MAX: Final = 3600.0
@@ -148,7 +148,7 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, folder: str 
     from dfs.chaos import report as reports
     from dfs.chaos import session
 
-    wishes = _scenario(cli, options)
+    run_options = _scenario(cli, options)
     if dry_run:
         click.get_current_context().invoke(chaos_plan, as_json=as_json, **options)
         return
@@ -159,12 +159,12 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, folder: str 
         else:
             _print([text])
 
-    found = session.plan(wishes)
+    found = session.plan(run_options)
     if found.refusals:
         raise LocalError("refused: " + "; ".join(found.refusals), EXIT_REFUSED)
     if not (yes or options["throw_away"]):
         _confirm(found)
-    report, written = session.run(wishes, found, Path(folder) if folder else None, say)
+    report, written = session.run(run_options, found, Path(folder) if folder else None, say)
     if as_json:
         output.print_json({"outcome": report.outcome, "report": str(written)})
     else:
@@ -189,10 +189,10 @@ def _confirm(found: Any) -> None:
         raise LocalError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 
 
-def _scenario(cli: Cli, options: dict[str, Any]) -> Wishes:
+def _scenario(cli: Cli, options: dict[str, Any]) -> RunOptions:
     from dfs.chaos.nodes import Commands
     from dfs.chaos.scenario import KINDS
-    from dfs.chaos.session import Wishes
+    from dfs.chaos.session import RunOptions
 
     unknown = [kind for kind in options["faults"] if kind not in KINDS]
     if unknown:
@@ -207,7 +207,7 @@ def _scenario(cli: Cli, options: dict[str, Any]) -> Wishes:
         raise click.UsageError(
             "--throw-away starts its own daemons and cannot be combined with options that select daemons"
         )
-    return Wishes(
+    return RunOptions(
         config=None if options["throw_away"] else cli.cluster_config(),
         duration_s=options["duration_s"],
         seed=options["seed"],

@@ -23,7 +23,7 @@ from dfs.chaos.journal import RemoveFile
 from dfs.cli.main import _terminate
 from dfs.config import load_config
 
-def break_it(wishes, planned, config, journal, about, say):
+def break_it(options, planned, config, journal, about, say):
     journal.add(RemoveFile(sys.argv[2]))
     Path(sys.argv[2]).write_bytes(b"x")
     os.kill(os.getpid(), signal.SIGHUP)
@@ -31,9 +31,9 @@ def break_it(wishes, planned, config, journal, about, say):
 
 session._break = break_it
 signal.signal(signal.SIGTERM, _terminate)
-wishes = session.Wishes(config=load_config(Path(sys.argv[1])), duration_s=1.0)
-planned = session.Plan(wishes, 1, (), (), (), ())
-session.run(wishes, planned, None, print)
+options = session.RunOptions(config=load_config(Path(sys.argv[1])), duration_s=1.0)
+planned = session.Plan(options, 1, (), (), (), ())
+session.run(options, planned, None, print)
 """
 
 
