@@ -33,7 +33,7 @@ from dfs.errors import StorageCorrupt
 from dfs.log import get_logger
 from dfs.raft.journal import CHECKPOINTS, make_directory, sync_directory
 from dfs.raft.records import Entry
-from dfs.raft.replicated_log import CheckpointFile, Loading, LoadsInSteps, StateMachine
+from dfs.raft.replicated_log import CheckpointFile, IncrementalLoader, Loading, StateMachine
 
 MAGIC = b"DFScp\r\n\x01"  # the last byte is the format version
 FRAME_SIZE_MAX = 64 * 1024 * 1024  # bytes; a state machine must dump its state in smaller pieces
@@ -368,17 +368,17 @@ class Installation:
         self.draft = draft
         self.head, self._pieces = open_checkpoint(draft)
         self.loading: Loading
-        if isinstance(machine, LoadsInSteps):
+        if isinstance(machine, IncrementalLoader):
             self.loading = machine.begin_load(self._pieces)
         else:
-            self.loading = _WholeLoading(machine.load, self._pieces)
+            self.loading = _SingleStepLoading(machine.load, self._pieces)
 
     def close(self) -> None:
         """Abandon the installation."""
         self._pieces.close()
 
 
-class _WholeLoading:
+class _SingleStepLoading:
     """A `Loading` adapter for a state machine that cannot load incrementally."""
 
     def __init__(self, load: Callable[[list[bytes]], None], pieces: Iterator[bytes]) -> None:

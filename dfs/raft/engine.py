@@ -239,7 +239,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return self._SyncObj__raftLastApplied
 
     @property
-    def leads_with_own_entry(self) -> bool:
+    def is_leader_ready(self) -> bool:
         """Whether this leader has applied an entry of its own term; only then is its commit index up to date."""
         if not self.is_leader:
             return False

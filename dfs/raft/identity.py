@@ -24,7 +24,7 @@ _DISK_ID_SIZE = 8  # random bytes
 
 
 class Known(msgspec.Struct, frozen=True):
-    """The record of another master. `disk` is empty until reported; `generation` counts that master's disks.
+    """The last known disk of another master. The ID `disk` is empty until reported; `generation` counts its disks.
 
     `seen` is the highest (term, last log index) observed on it, and `run` the process it was observed on (`Life.run`).
     """
@@ -125,24 +125,26 @@ class Identity:
             self.others.update(dict.fromkeys(sorted(missing), Known()))
             self.save()
 
-    def note(self, peer: str, life: Life) -> None:
+    def record_disk(self, peer: str, introduction: Life) -> None:
         """Durably record a master's disk ID, replacing the previous one."""
         known = self.others.get(peer, Known())
-        if known.disk != life.disk:
+        if known.disk != introduction.disk:
             self.seen.pop(peer, None)
-            self.others[peer] = Known(life.disk, max(known.generation + 1, life.generation), run=life.run)
+            self.others[peer] = Known(
+                introduction.disk, max(known.generation + 1, introduction.generation), run=introduction.run
+            )
             self.save()
 
-    def meet(self, peer: str, life: Life) -> None:
+    def record_process(self, peer: str, introduction: Life) -> None:
         """Remember which process of a master is connected."""
         known = self.others.get(peer)
-        if known is not None and known.disk == life.disk:
-            self.others[peer] = msgspec.structs.replace(known, run=life.run)
+        if known is not None and known.disk == introduction.disk:
+            self.others[peer] = msgspec.structs.replace(known, run=introduction.run)
 
-    def learn(self, life: Life) -> None:
+    def merge_disk_ids(self, introduction: Life) -> None:
         """Merge the disk IDs that a peer reports. A joining master has none or stale ones, and adopts the newest."""
         before = self.generation, dict(self.others)
-        for name, (generation, disk) in life.masters.items():
+        for name, (generation, disk) in introduction.masters.items():
             if name == self._name:
                 if disk == self.disk:
                     self.generation = max(self.generation, generation)
@@ -153,21 +155,21 @@ class Identity:
         if before != (self.generation, self.others):
             self.save()
 
-    def is_replaced(self, peer: str, life: Life) -> bool:
+    def is_replaced(self, peer: str, introduction: Life) -> bool:
         """Return whether the peer claims membership with a disk that is known to have been replaced."""
         known = self.others.get(peer, Known())
-        if not life.is_member or known.disk in ("", life.disk):
+        if not introduction.is_member or known.disk in ("", introduction.disk):
             return False
-        return self.is_member or life.generation < known.generation
+        return self.is_member or introduction.generation < known.generation
 
-    def refusal(self, peer: str, life: Life) -> tuple[Refusal, str] | None:
-        """Return the reason to reject a peer that introduces itself with `life`, or None to accept it."""
-        if not self.is_member and (missing := sorted({*life.masters} - self._listed)):
+    def refusal(self, peer: str, introduction: Life) -> tuple[Refusal, str] | None:
+        """Return the reason to reject a peer, given its first message, or None to accept it."""
+        if not self.is_member and (missing := sorted({*introduction.masters} - self._listed)):
             why = f"cluster.ini of {self._name} lacks [master:{missing[0]}], which {peer} knows; use identical files"
             return Refusal.OTHER, why
-        if not life.is_member:
+        if not introduction.is_member:
             return None  # it cannot vote until all masters have recorded its disk
-        if self.is_replaced(peer, life):
+        if self.is_replaced(peer, introduction):
             return Refusal.OTHER, (
                 f"this disk of master {peer} was replaced and holds stale votes, so {self._name} rejects "
                 f"it. If `dfs status` nevertheless shows {peer} as working, the stale master is {self._name}: restart "
@@ -178,9 +180,9 @@ class Identity:
         # Terms only increase, and acknowledged entries are never truncated within a term, so `seen` is a lower bound.
         # A restarted process is checked by what it found on disk at startup, since its term may have increased since.
         known = self.others.get(peer, Known())
-        is_same_run = not life.run or known.run in (0, life.run)
-        end = (life.term, life.last_index) if is_same_run else life.begun
-        if known.disk == life.disk and end < max(known.seen, self.seen.get(peer, (0, 0))):
+        is_same_run = not introduction.run or known.run in (0, introduction.run)
+        end = (introduction.term, introduction.last_index) if is_same_run else introduction.begun
+        if known.disk == introduction.disk and end < max(known.seen, self.seen.get(peer, (0, 0))):
             return Refusal.SET_BACK, f"the disk of master {peer} was rolled back to an earlier state"
         return None
 

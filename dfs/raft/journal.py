@@ -31,7 +31,16 @@ from dfs.errors import DfsError, DiskFailed, DiskFull, InternalError, StorageCor
 from dfs.log import get_logger
 from dfs.metrics import Times
 from dfs.raft import records
-from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, NOTED, RECOVERY_ADVICE, Entry, Kind, LogSums, encode_record
+from dfs.raft.records import (
+    FORMAT_FIRST,
+    FORMAT_NEWEST,
+    HAS_SEGMENT_INFO,
+    RECOVERY_ADVICE,
+    Entry,
+    Kind,
+    LogChecksums,
+    encode_record,
+)
 
 SEGMENT_SIZE = 8 * 1024 * 1024  # bytes; preallocated and zero-filled, so that fdatasync need not write metadata
 _FILL_SIZE = 256 * 1024  # bytes zero-filled per fdatasync; a larger step would delay the journal's own fdatasync
@@ -68,7 +77,7 @@ class _Release:
 
 @dataclass(frozen=True, slots=True)
 class _MarkDue:
-    """Notice to the writer thread that the event loop thread wrote a batch, which will need a MARK."""
+    """A request for the writer thread to add an fsync marker (MARK) after a batch that the event loop wrote."""
 
 
 def sync_directory(directory: Path) -> None:
@@ -141,7 +150,7 @@ class Journal:
         self.vote: str | None = None
         self.sequence = self.durable = self.vote_sequence = 0
         self.durable_index = self.committed = 0
-        self.sums = LogSums()
+        self.sums = LogChecksums()
         self.format = FORMAT_FIRST
         self.appended_size = 0  # bytes of commands appended, including those replayed at startup
         self.inline_sync_s = (
@@ -166,7 +175,7 @@ class Journal:
         self._written_last = 0
         self._written_vote: tuple[int, str | None] = (0, None)
         self._written_sum = (0, 0)
-        self._notes: dict[int, records.SegmentNote] = {}
+        self._segment_info: dict[int, records.SegmentNote] = {}
         self._written_format = FORMAT_FIRST
         self._fd = -1
         self._number = self._offset = self._synced_offset = 0
@@ -192,7 +201,9 @@ class Journal:
         numbers = sorted(int(path.stem) for path in self.directory.glob(records.SEGMENT_GLOB))
         heads = [self._load_head(number) for number in numbers]
         self.format = max((head.version for head in heads), default=FORMAT_FIRST)
-        self._notes = {number: note for number, note in records.read_notes(self.directory).items() if number in numbers}
+        self._segment_info = {
+            number: info for number, info in records.read_segment_info(self.directory).items() if number in numbers
+        }
         replay, end = records.Replay(), 0
         for position, (number, head) in enumerate(zip(numbers, heads, strict=True)):
             if position and number != numbers[position - 1] + 1:
@@ -218,7 +229,7 @@ class Journal:
             )
         self.committed = min(replay.committed, self.last_index)
         self._written_vote = (self.term, self.vote)
-        self._restore_checksums(None if replay.was_emptied or not numbers else self._notes.get(numbers[0]))
+        self._restore_checksums(None if replay.was_emptied or not numbers else self._segment_info.get(numbers[0]))
         self.appended_size = sum(len(entry[0]) for entry in self.entries)
         self.durable_index = self._written_last = self.last_index
         return end
@@ -345,7 +356,7 @@ class Journal:
             self._put(Kind.VOTE, self.term, 0, (self.vote or "").encode())
 
     @property
-    def refuses_first_level(self) -> bool:
+    def has_format_2_segment(self) -> bool:
         """Whether a format 2 segment is on disk."""
         return self._written_format == FORMAT_NEWEST
 
@@ -509,7 +520,7 @@ class Journal:
         self._needs_mark = False
 
     def _mark(self) -> bytes:
-        """Return a MARK record for the data that is already on disk; the batch written with it may still be torn."""
+        """Return an fsync marker (MARK record) for the data already on disk. It does not cover its own batch."""
         committed = self.committed  # read first: a truncation lowers `durable_index` before new entries are committed
         return encode_record(Kind.MARK, self._synced_offset, min(committed, self.durable_index), salt=self._salt)
 
@@ -534,13 +545,13 @@ class Journal:
             self._fill_spare()
         version, (term, vote) = self.format, self._written_vote
         start = records.encode_head(number, previous_end, self._salt, self._name, version)
-        start += encode_record(Kind.VOTE, term, NOTED, (vote or "").encode(), salt=self._salt)
+        start += encode_record(Kind.VOTE, term, HAS_SEGMENT_INFO, (vote or "").encode(), salt=self._salt)
         fd = os.open(spare, os.O_RDWR)
         try:
             write_all(fd, start, 0)
             if self._fsync:
                 os.fdatasync(fd)
-            self._note(number, spare)
+            self._save_segment_info(number, spare)
             spare.rename(self._path(number))
             if self._fsync:
                 sync_directory(self.directory)
@@ -559,15 +570,19 @@ class Journal:
         else:
             self._preparer = preparer
 
-    def _note(self, number: int, spare: Path) -> None:
+    def _save_segment_info(self, number: int, spare: Path) -> None:
         """Record a segment's file handle in segments.json before the segment is renamed (see dfs.raft.records)."""
         (start, value), last = self._written_sum, self._written_last
-        note = records.SegmentNote(
+        info = records.SegmentNote(
             number=number, handle=records.handle_of(spare), sum_start=start, last_index=last, sum=value
         )
         known = {closed for closed, _ in self._closed_segments}
-        self._notes = {one: kept for one, kept in self._notes.items() if one in known} | {number: note}
-        replace_file(self.directory / records.NOTES, records.encode_notes(self._notes), fsync=self._fsync)
+        self._segment_info = {one: kept for one, kept in self._segment_info.items() if one in known} | {number: info}
+        replace_file(
+            self.directory / records.SEGMENT_INFO_FILE,
+            records.encode_segment_info(self._segment_info),
+            fsync=self._fsync,
+        )
 
     def _prepare(self) -> None:
         try:

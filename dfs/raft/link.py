@@ -126,7 +126,7 @@ class LinkSession:
                 f"{_name_text(sender)} tried to reach {_name_text(receiver)}, but this is {self._own}; compare the "
                 "[master:…] sections of the configuration files"
             )
-        return _CHALLENGE.pack(MAGIC, VERSION, INTRODUCES, self._nonce, self._prove(b"acceptor"))
+        return _CHALLENGE.pack(MAGIC, VERSION, INTRODUCES, self._nonce, self._proof(b"acceptor"))
 
     def _read_challenge(self, challenge: bytes) -> bytes:
         if not challenge:
@@ -136,7 +136,7 @@ class LinkSession:
         self._transcript = self._hello + nonce
         self._check(proof, b"acceptor")
         self._derive_keys()
-        return self._prove(b"dialer")
+        return self._proof(b"dialer")
 
     def _read_proof(self, proof: bytes) -> bytes:
         if proof:
@@ -144,18 +144,18 @@ class LinkSession:
             self._derive_keys()
         return b""
 
-    def _prove(self, role: bytes) -> bytes:
+    def _proof(self, role: bytes) -> bytes:
         return hmac.digest(self._key, b"dfs raft link 1 " + role + b"\0" + self._transcript, hashlib.sha256)
 
     def _check(self, proof: bytes, role: bytes) -> None:
-        if not hmac.compare_digest(proof, self._prove(role)):
+        if not hmac.compare_digest(proof, self._proof(role)):
             raise AuthenticationFailed(
                 "the other master does not know the secret of this cluster; compare the secret file and the cluster "
                 "name on both machines"
             )
 
     def _derive_keys(self) -> None:
-        keys = self._prove(b"key of the dialer"), self._prove(b"key of the acceptor")
+        keys = self._proof(b"key of the dialer"), self._proof(b"key of the acceptor")
         self._send_key, self._receive_key = keys if self._is_dialer else keys[::-1]
         self.is_up = True
 
@@ -229,8 +229,8 @@ class Link(asyncio.Protocol):
         return self._session.peer or "unknown"
 
     @property
-    def introduces_itself(self) -> bool:
-        """Whether the peer sends a `Life` as its first message."""
+    def sends_introduction(self) -> bool:
+        """Whether the peer begins with an introduction (`wire.Life`), which identifies its process and disk."""
         return self._session.features >= INTRODUCES
 
     def welcome(self) -> None:
@@ -248,7 +248,7 @@ class Link(asyncio.Protocol):
         self._waiting.append((needed, encoded))
         self._waiting_size += len(encoded)
 
-    def say(self, needed: int, durable: int, encoded: bytes) -> None:
+    def send_now(self, needed: int, durable: int, encoded: bytes) -> None:
         """Send a message immediately if record `needed` is durable and the queue is empty; else queue and flush."""
         if self.has_waiting or needed > durable:
             self.queue(needed, encoded)

@@ -24,7 +24,7 @@ from dfs.raft.batching import BATCH_WAIT_S, BatchDelay
 from dfs.raft.engine import LEADER, ROLES
 from dfs.raft.node import RaftNode
 from dfs.raft.replicated_log import CheckpointFile, LogStatus, StateMachine, Waiter
-from dfs.raft.rounds import Round, StateAge
+from dfs.raft.rounds import Round, StalenessBound
 from dfs.raft.wire import AgeQuery, AgeReply, ReadRound
 
 COMMAND_SIZE_MAX = 8 * 1024 * 1024 + 64 * 1024  # bytes; the largest client message plus its envelope
@@ -33,7 +33,7 @@ ENTRY_COMMANDS_GOAL = 64  # a batch with this many commands, or ENTRY_SIZE_GOAL 
 PENDING_COMMANDS_MAX = 20_000  # proposals awaiting a result
 PENDING_SIZE_MAX = 128 * 1024 * 1024  # bytes of commands awaiting a result
 PENDING_READS_MAX = 100_000  # reads awaiting a ReadIndex round
-ASK_ALL_EVERY = 256  # every nth ReadIndex round goes to all followers, to find the fastest ones again
+BROADCAST_EVERY = 256  # every nth ReadIndex round goes to all followers, to find the fastest ones again
 EXIT_STATUS = 70  # exit status after a fatal Raft failure
 _NEVER_S = float("inf")
 
@@ -54,7 +54,7 @@ class _Proposal:
         self.command, self.waiter = command, waiter
 
 
-class _Wait:
+class _FutureWaiter:
     """A `Waiter` backed by a future. Cancelling the future cancels the waiter."""
 
     def __init__(self, deadline_s: float) -> None:
@@ -72,7 +72,7 @@ class _Wait:
             self.future.set_exception(error)
 
 
-class _AgeAsked:
+class _AgeQueryWaiter:
     """A `Waiter` that answers a follower's `AgeQuery` when the next ReadIndex round succeeds."""
 
     deadline_s = _NEVER_S
@@ -134,7 +134,7 @@ class RaftLog:
         self._leader_round = Round(len(peers) - 1)
         self._preferred: tuple[str, ...] = ()  # the quorum of the last round sent to all followers; empty: send to all
         self._round_begun_s = 0.0  # on the `boot_s` clock, like all staleness times
-        self._age = StateAge()
+        self._age = StalenessBound()
 
     # --- lifecycle ------------------------------------------------------------------------------------------
 
@@ -157,7 +157,7 @@ class RaftLog:
 
     def transfer_leadership(self) -> bool:
         """Ask the follower with the longest log to take over; return False if no follower is fully caught up."""
-        return self.node.ask_to_take_over()
+        return self.node.request_takeover()
 
     async def hand_over(self, target: str, timeout_s: float) -> None:
         """Transfer leadership to `target`. New proposals wait meanwhile, since the target needs the whole log."""
@@ -215,7 +215,7 @@ class RaftLog:
         if self._next_read_expiry_s <= now_s:
             self._expire_reads(now_s)
         if not self.is_leader:
-            self._ask_age()
+            self._send_age_query()
         return min(round_due_s, self._next_expiry_s, self._next_read_expiry_s)
 
     def role_changed(self, old: int, new: int) -> None:
@@ -237,7 +237,7 @@ class RaftLog:
     # --- proposals ------------------------------------------------------------------------------------------
 
     async def propose(self, command: bytes, timeout_s: float) -> Any:
-        wait = _Wait(time.monotonic() + timeout_s)
+        wait = _FutureWaiter(time.monotonic() + timeout_s)
         self.submit(command, wait)
         return await wait.future
 
@@ -308,7 +308,7 @@ class RaftLog:
                 self._proposals.pop(proposal, None)
             self._batch_delay.decided(len(batch))
             if results is None:
-                error = OutcomeUnknown(f"the log entry of the change was not confirmed (Raft: {reason})")
+                error = OutcomeUnknown(f"could not confirm that the change was committed (Raft: {reason})")
                 for proposal in batch:
                     self._finish(proposal, None, error)
                 return
@@ -353,7 +353,7 @@ class RaftLog:
     # --- reads ----------------------------------------------------------------------------------------------
 
     async def read_barrier(self, timeout_s: float) -> None:
-        wait = _Wait(time.monotonic() + timeout_s)
+        wait = _FutureWaiter(time.monotonic() + timeout_s)
         self.prove(wait)
         await wait.future
 
@@ -389,7 +389,7 @@ class RaftLog:
 
         The round is deferred to collect the other reads of this loop iteration, unless the last round had only one.
         """
-        if self._reads and not (self._is_round_due or self._reads_in_round) and self.node.engine.leads_with_own_entry:
+        if self._reads and not (self._is_round_due or self._reads_in_round) and self.node.engine.is_leader_ready:
             if self._had_single_read and not self.node.is_solo:
                 self._begin_leader_round()
             else:
@@ -410,13 +410,13 @@ class RaftLog:
         self._reads = []
         self._round_begun_s = boot_s()
         transport, question = self.node.transport, ReadRound(self.node.journal.term, self._leader_round.begin())
-        asked = [peer for peer in self._preferred if transport.say(peer, question)]
-        if len(asked) < len(self._preferred) or question.round % ASK_ALL_EVERY == 0:
+        asked = [peer for peer in self._preferred if transport.send_now(peer, question)]
+        if len(asked) < len(self._preferred) or question.round % BROADCAST_EVERY == 0:
             self._preferred = ()
         if not self._preferred:
             for peer in transport.connected:
                 if peer not in asked:
-                    transport.say(peer, question)
+                    transport.send_now(peer, question)
         if self.node.is_solo:
             self._finish_leader_round()
 
@@ -429,16 +429,16 @@ class RaftLog:
             return
         self._preferred = self._preferred or tuple(sorted(self._leader_round.answered))
         reads, self._reads_in_round = self._reads_in_round, []
-        if self.node.engine.leads_with_own_entry:
-            self._age.proved(self._round_begun_s)
+        if self.node.engine.is_leader_ready:
+            self._age.confirmed(self._round_begun_s)
         self._ended += [(read, None, None) for read in reads]
         self._notify_waiters()
         if self._reads:
             self._round_soon()
 
-    def age_asked(self, peer: str, number: int) -> None:
+    def on_age_query(self, peer: str, number: int) -> None:
         """Answer a follower's `AgeQuery` after a new ReadIndex round has confirmed this master's leadership."""
-        if not self.node.engine.leads_with_own_entry:
+        if not self.node.engine.is_leader_ready:
             return
 
         def answer() -> None:
@@ -447,12 +447,12 @@ class RaftLog:
                 self.node.transport.put(peer, reply, self.node.journal.vote_sequence)
                 self.node.schedule_turn()
 
-        self._queue_read(_AgeAsked(answer))
+        self._queue_read(_AgeQueryWaiter(answer))
 
-    def age_answered(self, number: int, commit_index: int) -> None:
+    def on_age_reply(self, number: int, commit_index: int) -> None:
         self._age.answered(number, commit_index)
 
-    def _ask_age(self) -> None:
+    def _send_age_query(self) -> None:
         leader = self.node.engine.leader_name
         if leader in self.node.transport.connected and (number := self._age.query_due(boot_s())) is not None:
             question = AgeQuery(self.node.journal.term, number, self.node.disk_level)

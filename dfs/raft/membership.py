@@ -27,7 +27,7 @@ from dfs.raft.journal import replace_file, sync_directory
 from dfs.raft.records import RECOVERY_ADVICE
 
 MARKER = "member"
-ASK_INTERVAL_S = 0.1
+QUERY_INTERVAL_S = 0.1
 ROUND_TIMEOUT_S = 1.0  # an incomplete round of queries is restarted after this time
 WARNING_INTERVAL_S = 10.0  # between warnings from a master that cannot join
 
@@ -51,7 +51,7 @@ class PeerStatus(enum.IntEnum):
 
 
 class _Marker(msgspec.Struct, frozen=True):
-    """The content of the marker file."""
+    """The content of the file `member`, whose presence allows a master to vote."""
 
     format: int
     master: str
@@ -79,7 +79,7 @@ class Membership:
         self.term = 0  # the highest term reported by any other master
         self.round = int.from_bytes(os.urandom(6), "big")  # random, so that replies to an earlier process are ignored
         self._answers: dict[str, _Answer] = {}  # replies in the current round
-        self._asked_at_s = self._round_begun_s = self._warned_at_s = float("-inf")
+        self._queried_at_s = self._round_begun_s = self._warned_at_s = float("-inf")
         self._goal: tuple[int, int] | None = None  # (term, last log index) reported by a leader
         self.matched = (0, 0)  # (term, log index) up to which the log matches the leader of that term
         self.log_end = (0, 1)  # (term, log index) of the local log, which is not empty in a copied directory
@@ -122,9 +122,9 @@ class Membership:
 
     def round_due(self, now_s: float) -> int | None:
         """Return the round number with which to query all peers now, or None if no query is due."""
-        if self.is_member or now_s - self._asked_at_s < ASK_INTERVAL_S:
+        if self.is_member or now_s - self._queried_at_s < QUERY_INTERVAL_S:
             return None
-        self._asked_at_s = now_s
+        self._queried_at_s = now_s
         if self._answers.keys() == self._peers or now_s - self._round_begun_s >= ROUND_TIMEOUT_S:
             self._warn_cannot_join(now_s)
             self._round_begun_s = now_s
@@ -210,5 +210,5 @@ class Membership:
 
 
 def write_marker(directory: Path, name: str, *, fsync: bool) -> None:
-    """Atomically write the marker file that makes a master a member."""
+    """Atomically write the file `member`, whose presence allows a master to vote."""
     replace_file(directory / MARKER, msgspec.json.encode(_Marker(1, name)), fsync=fsync)

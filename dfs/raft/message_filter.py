@@ -40,8 +40,8 @@ class FilterOwner(Protocol):
 
     def prevote_granted(self, peer: str, number: int) -> None: ...
     def leadership_confirmed(self, peer: str, number: int) -> None: ...
-    def age_asked(self, peer: str, number: int) -> None: ...
-    def age_answered(self, number: int, commit_index: int) -> None: ...
+    def on_age_query(self, peer: str, number: int) -> None: ...
+    def on_age_reply(self, number: int, commit_index: int) -> None: ...
 
 
 class MessageFilter:
@@ -74,7 +74,7 @@ class MessageFilter:
             w.JoinQuery: self._join_query,
             w.JoinReply: self._join_reply,
             w.AgeQuery: self._age_query,
-            w.AgeReply: lambda _peer, message: owner.age_answered(message.number, message.commit_index),
+            w.AgeReply: lambda _peer, message: owner.on_age_reply(message.number, message.commit_index),
             w.Ping: lambda _peer, _message: None,
             w.Refused: self._refused,
         }
@@ -82,7 +82,7 @@ class MessageFilter:
     # --- transport callbacks ---------------------------------------------------------------------------------
 
     def introduction(self) -> w.Life:
-        """Return the `Life` message that this master sends first on each connection."""
+        """Return the first message for each connection, which identifies this master's process and disk."""
         journal, identity = self._journal, self._identity
         return w.Life(
             journal.term,
@@ -96,14 +96,14 @@ class MessageFilter:
             self._begun,
         )
 
-    def refusal(self, peer: str, life: w.Life | None) -> tuple[w.Refusal, str] | None:
+    def refusal(self, peer: str, introduction: w.Life | None) -> tuple[w.Refusal, str] | None:
         """Return the reason to reject a peer, or None to accept it."""
-        level, common = LEVEL_FIRST if life is None else life.level, self._engine.machine.level
+        level, common = LEVEL_FIRST if introduction is None else introduction.level, self._engine.machine.level
         if level < common:
             return w.Refusal.OTHER, (
                 f"the cluster's feature level is {common}, but master {peer} supports only {level}: upgrade that master"
             )
-        return None if life is None else self._identity.refusal(peer, life)
+        return None if introduction is None else self._identity.refusal(peer, introduction)
 
     def _refused(self, peer: str, message: w.Refused) -> None:
         """Handle a rejection by a peer. Stop if the local disk was rolled back; other reasons need an operator."""
@@ -116,12 +116,12 @@ class MessageFilter:
                 StorageCorrupt(f"this master's disk was rolled back and has lost state that master {peer} saw: {why}")
             )
 
-    def link_made(self, peer: str, life: w.Life | None) -> None:
-        self.levels[peer] = LEVEL_FIRST if life is None else life.level
-        if life is not None:
-            self._introductions[peer] = life
-            self._identity.meet(peer, life)
-            if life.is_member:
+    def link_made(self, peer: str, introduction: w.Life | None) -> None:
+        self.levels[peer] = LEVEL_FIRST if introduction is None else introduction.level
+        if introduction is not None:
+            self._introductions[peer] = introduction
+            self._identity.record_process(peer, introduction)
+            if introduction.is_member:
                 with contextlib.suppress(EngineStopped):
                     self._record_disk(peer)
                 self._drop_replaced()
@@ -131,9 +131,9 @@ class MessageFilter:
     def _record_disk(self, peer: str) -> None:
         if peer in self._introductions:
             try:
-                self._identity.note(peer, self._introductions[peer])
+                self._identity.record_disk(peer, self._introductions[peer])
                 if self._introductions[peer].is_member:
-                    self._identity.learn(self._introductions[peer])
+                    self._identity.merge_disk_ids(self._introductions[peer])
             except OSError as error:
                 self._engine.fail(disk_error(error, self._journal.directory.parent, "recording a master's disk ID"))
 
@@ -141,8 +141,8 @@ class MessageFilter:
         """While joining, disconnect peers whose disks turn out to have been replaced, and discard their replies."""
         if self._membership.is_member:
             return
-        for peer, life in list(self._introductions.items()):
-            if self._identity.is_replaced(peer, life):
+        for peer, introduction in list(self._introductions.items()):
+            if self._identity.is_replaced(peer, introduction):
                 self._membership.forget_answer(peer)
                 self._transport.drop(peer)
 
@@ -389,7 +389,7 @@ class MessageFilter:
         self._journal.inline_sync_s = (
             INLINE_SYNC_S  # clients are reading: do not block the event loop on a slow fdatasync
         )
-        self._transport.say(peer, w.ReadRoundReply(message.term, message.round))
+        self._transport.send_now(peer, w.ReadRoundReply(message.term, message.round))
 
     def _read_round_reply(self, peer: str, message: w.ReadRoundReply) -> None:
         if message.term == self._journal.term and self._engine.is_leader:
@@ -399,7 +399,7 @@ class MessageFilter:
     def _age_query(self, peer: str, message: w.AgeQuery) -> None:
         if message.term == self._journal.term and self._engine.is_leader:
             self.disk_levels[peer] = message.level
-            self._owner.age_asked(peer, message.number)
+            self._owner.on_age_query(peer, message.number)
 
     def _is_stale(self, peer: str, term: int) -> bool:
         """Return whether a message is from an older term, and if so send the current term to its sender."""
@@ -409,4 +409,4 @@ class MessageFilter:
         return True
 
     def _send_stale(self, peer: str) -> None:
-        self._transport.say(peer, w.StaleTerm(self._journal.term))
+        self._transport.send_now(peer, w.StaleTerm(self._journal.term))

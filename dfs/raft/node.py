@@ -35,7 +35,7 @@ from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import JoinQuery, PreVote, TakeOver
 
 POLL_INTERVAL_S = 0.01
-ASK_AGAIN_S = 0.03  # TakeOver is repeated, because a heartbeat that arrives right after it cancels the election
+TAKEOVER_RETRY_S = 0.03  # TakeOver is repeated, because a heartbeat that arrives right after it cancels the election
 HANDOVER_S = 1.0  # timeout of a leadership transfer, during which new proposals wait
 FOLLOWER_TURN_S = 1.0  # interval between a follower's full turns, which only check whether a checkpoint is due
 TIMER_STEP_S = 0.001  # timer resolution of some event loops
@@ -56,7 +56,7 @@ _NEVER_S = float("-inf")
 _log = get_logger(__name__)
 
 
-class NodeUser(FilterOwner, Protocol):
+class NodeListener(FilterOwner, Protocol):
     """The node's client, `RaftLog`. Callbacks run on the event loop, and only `turn_begins` may call the engine."""
 
     def turn_begins(self) -> None: ...  # propose the commands queued since the last turn
@@ -82,7 +82,7 @@ class RaftNode:
         machine: StateMachine,
         election_timeout_s: tuple[float, float],
         fsync: bool,
-        user: NodeUser,
+        user: NodeListener,
         on_failure: Callable[[DfsError], None],
     ) -> None:
         if name not in peers:
@@ -103,7 +103,7 @@ class RaftNode:
         self._directory, self._key, self._fsync = data_dir / "raft", key, fsync
         self._machine, self._user, self._on_failure = machine, user, on_failure
         self.is_handing_over = False  # no new entries may be appended
-        self.is_turn_scheduled = False  # a turn is scheduled
+        self.is_turn_scheduled = False
         self._is_full_turn = False  # the next turn is a full one
         self._timer: asyncio.TimerHandle | None = None
         self._lock = -1
@@ -246,7 +246,7 @@ class RaftNode:
     @property
     def disk_level(self) -> int:
         """The feature level of the on-disk state: versions below it refuse to start on this master's disk."""
-        return self._machine.level if self.journal.refuses_first_level else LEVEL_FIRST
+        return self._machine.level if self.journal.has_format_2_segment else LEVEL_FIRST
 
     @property
     def is_open(self) -> bool:
@@ -256,18 +256,18 @@ class RaftNode:
     # --- turns and timers -----------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Schedule a full turn, which also replicates to all followers and checks whether a checkpoint is due."""
+        """Schedule a full `_run_turn`, which also replicates to all followers and starts a checkpoint if due."""
         self._is_full_turn = True
         self.schedule_turn()
 
     def schedule_turn(self) -> None:
-        """Schedule a turn, unless one is already scheduled."""
+        """Schedule `_run_turn` on the event loop, unless it is already scheduled."""
         if not self.is_turn_scheduled:
             self.is_turn_scheduled = True
             self.loop.call_soon(self._run_turn)
 
     def _run_turn(self) -> None:
-        """Run one turn: propose queued commands, tick the engine, send messages and flush the journal."""
+        """Run one pass of the node's main loop: propose commands, tick the engine, send, and flush the journal."""
         self.is_turn_scheduled = False
         if not self.is_running:
             return
@@ -352,7 +352,7 @@ class RaftNode:
         self._timer = self.loop.call_later(wait_s + TIMER_STEP_S, self._run_timers)
 
     def messages_handled(self) -> None:
-        """Fsync and answer the messages just received, and schedule a turn if work remains."""
+        """Fsync and answer the messages just received, and schedule `_run_turn` if work remains."""
         if self.is_running:
             if self.engine.leader_seen_at_s - self._timers_run_at_s >= 0.9 * self.heartbeat_s:
                 self._run_timers()
@@ -360,7 +360,7 @@ class RaftNode:
                 self._send_and_schedule()
 
     def _send_and_schedule(self) -> None:
-        """Send the messages whose records are durable, and schedule a turn if the engine has work."""
+        """Send the messages whose records are durable, and schedule `_run_turn` if the engine has work."""
         self.transport.flush()
         if self.is_solo or self.engine.is_turn_due:
             self.schedule_turn()
@@ -430,7 +430,7 @@ class RaftNode:
 
     # --- leadership transfer and manual checkpoints ---------------------------------------------------------
 
-    def ask_to_take_over(self, peer: str | None = None) -> bool:
+    def request_takeover(self, peer: str | None = None) -> bool:
         """Ask a follower (default: the most up-to-date) to take over; return False if it is not fully caught up."""
         engine, transport = self.engine, self.transport
         if not engine.is_leader or not transport.connected:
@@ -447,7 +447,7 @@ class RaftNode:
         """Transfer leadership before shutting down, so that clients need not wait for an election timeout."""
         deadline_s, asked_s = time.monotonic() + HANDOVER_S, _NEVER_S
         while self.engine.is_leader and self.is_running and (now_s := time.monotonic()) < deadline_s:
-            if now_s - asked_s > ASK_AGAIN_S and self.ask_to_take_over():
+            if now_s - asked_s > TAKEOVER_RETRY_S and self.request_takeover():
                 asked_s = now_s
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -468,7 +468,7 @@ class RaftNode:
                     return
                 if target not in self.transport.connected:
                     break
-                if now_s - asked_s > ASK_AGAIN_S and self.ask_to_take_over(target):
+                if now_s - asked_s > TAKEOVER_RETRY_S and self.request_takeover(target):
                     asked_s = now_s
                 await asyncio.sleep(POLL_INTERVAL_S / 4)
         finally:

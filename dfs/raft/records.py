@@ -4,8 +4,9 @@ All integers are little-endian. A record is `magic crc size kind a b payload`. T
 CRC field and is seeded with a random salt of the writing process, so neither stale bytes from an earlier process nor a
 record forged inside a command can pass as a record. A segment starts with a HEAD record (seed 0) that holds the salt.
 
-`LogSums` is a running checksum of the log. Raft assumes that two logs with the same index and term are identical up to
-that entry. The checksum detects violations caused by a bug, or by a master that forgot a term in which it voted or led.
+`LogChecksums` is a running checksum of the log. Raft assumes that two logs with the same index and term are identical
+up to that entry. The checksum detects violations caused by a bug, or by a master that forgot a term in which it voted
+or led.
 
 `SegmentNote` distinguishes a journal from a copy of it. A master started from an older copy of its data directory has
 lost votes and acknowledged entries, which Raft cannot detect. A copied file, however, has a different file handle
@@ -49,7 +50,7 @@ class Kind(enum.IntEnum):
 
     ENTRY = 1  # a: log index; b: term; payload: the command
     TRUNCATE = 2  # a: first log index removed
-    VOTE = 3  # a: current term; b: see NOTED; payload: name of the master voted for, or empty
+    VOTE = 3  # a: current term; b: see HAS_SEGMENT_INFO; payload: name of the master voted for, or empty
     MARK = 4  # a: offset up to which this segment is known to be on disk; b: commit index, limited to durable entries
     HEAD = 5  # a: segment number; b: end offset of the previous segment; payload: format, salt, master name
     RESET = 6  # all earlier entries are discarded, because the leader's checkpoint replaced them
@@ -146,7 +147,7 @@ class Replay:
         if limit is not None:
             if offset != limit:
                 raise _damaged(where, offset, f"the valid records do not end at byte {limit}, the end of the segment")
-        elif (mark := _later_mark(data, offset, head.salt)) is not None:
+        elif (mark := _covering_mark(data, offset, head.salt)) is not None:
             raise _damaged(where, offset, f"invalid record, although the data up to byte {mark} had been fsynced")
         return offset
 
@@ -174,8 +175,8 @@ class Replay:
             raise _damaged(where, offset, f"record kind {kind} is unknown; was this written by a newer version?")
 
 
-def _later_mark(data: bytes, offset: int, salt: int) -> int | None:
-    """Return the fsynced offset from the first valid MARK that covers `offset`, or None if there is none."""
+def _covering_mark(data: bytes, offset: int, salt: int) -> int | None:
+    """Return the offset in the first MARK record (fsync marker) that shows `offset` was durable, or None."""
     position = data.find(MAGIC, offset)
     while position >= 0:
         record = parse_record(data, position, salt)
@@ -192,7 +193,7 @@ def _damaged(where: str, offset: int, why: str) -> StorageCorrupt:
     )
 
 
-class LogSums:
+class LogChecksums:
     """The running CRC32C of the log from index `start` (0: none), for each entry in memory.
 
     Checksums with different start indexes are not comparable, so a follower adopts its leader's start.
@@ -240,8 +241,8 @@ class LogSums:
         self._begin(0)
 
 
-NOTES = "segments.json"
-NOTED = 1  # field `b` of a segment's first VOTE record if the segment was recorded in segments.json
+SEGMENT_INFO_FILE = "segments.json"
+HAS_SEGMENT_INFO = 1  # field `b` of a segment's first VOTE record if the segment was recorded in segments.json
 SEGMENT_GLOB = "[0-9]" * 16 + ".seg"
 _START_SIZE = 4096  # bytes; a segment's first two records
 
@@ -264,15 +265,15 @@ class _Notes(msgspec.Struct, frozen=True):
 _DECODER: msgspec.json.Decoder[_Notes] = msgspec.json.Decoder(_Notes)
 
 
-def encode_notes(notes: dict[int, SegmentNote]) -> bytes:
-    return msgspec.json.encode(_Notes(1, list(notes.values())))
+def encode_segment_info(infos: dict[int, SegmentNote]) -> bytes:
+    return msgspec.json.encode(_Notes(1, list(infos.values())))
 
 
-def read_notes(directory: Path) -> dict[int, SegmentNote]:
-    """Return the notes by segment number, or none if the file is unreadable; they are not needed for recovery."""
-    path = directory / NOTES
+def read_segment_info(directory: Path) -> dict[int, SegmentNote]:
+    """Return the entries of segments.json by segment number; empty if it is unreadable. Recovery does not need it."""
+    path = directory / SEGMENT_INFO_FILE
     try:
-        return {note.number: note for note in _DECODER.decode(path.read_bytes()).segments}
+        return {info.number: info for info in _DECODER.decode(path.read_bytes()).segments}
     except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return {}
 
@@ -282,23 +283,23 @@ def handle_of(path: Path) -> str:
 
 
 def is_copy(directory: Path, *, fsync: bool) -> bool:
-    """Return whether the journal is a copy. Without `fsync`, a power loss may have lost the newest notes."""
-    notes = read_notes(directory)
+    """Return whether the journal files were copied. Without `fsync`, segments.json may lack the newest segments."""
+    infos = read_segment_info(directory)
     paths = sorted(directory.glob(SEGMENT_GLOB), key=str) if directory.exists() else []
     verdict = False
-    for path in reversed(paths if notes else []):
-        note = notes.get(int(path.stem))
-        if note is None and not _was_noted(path):
+    for path in reversed(paths if infos else []):
+        info = infos.get(int(path.stem))
+        if info is None and not _has_segment_info(path):
             continue
-        verdict = note is None or note.handle != handle_of(path)
+        verdict = info is None or info.handle != handle_of(path)
         if fsync or not verdict:
             break
     return verdict
 
 
-def _was_noted(path: Path) -> bool:
+def _has_segment_info(path: Path) -> bool:
     with path.open("rb") as file:
         start = file.read(_START_SIZE)
     head = parse_head(start)
     record = None if head is None else parse_record(start, head.size, head.salt)
-    return record is not None and record.kind == Kind.VOTE and record.b == NOTED
+    return record is not None and record.kind == Kind.VOTE and record.b == HAS_SEGMENT_INFO

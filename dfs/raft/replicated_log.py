@@ -46,7 +46,7 @@ class Loading(Protocol):
 
 
 @runtime_checkable
-class LoadsInSteps(Protocol):
+class IncrementalLoader(Protocol):
     """A state machine that loads incrementally, because a blocking load would make the master appear dead."""
 
     def begin_load(self, pieces: Iterable[bytes]) -> Loading:
@@ -83,7 +83,7 @@ class Waiter(Protocol):
 
     @property
     def is_known(self) -> bool:
-        """Whether the waiter has completed or was cancelled. If so, a command not yet in the log is dropped."""
+        """Whether the operation has finished or was cancelled. The log drops a cancelled command that is queued."""
 
     def ended(self, result: Any, error: DfsError | None) -> None:
         """Receive the result or the error. This method must not raise or call the log."""

@@ -44,11 +44,11 @@ class Round:
         self.is_open = False
 
 
-ASK_INTERVAL_S = 0.25
+QUERY_INTERVAL_S = 0.25
 QUERIES_MAX = 64  # limit on remembered queries, and on replies whose commit index is not yet applied
 
 
-class StateAge:
+class StalenessBound:
     """An upper bound on the staleness of the applied state, based only on the local clock.
 
     A follower sends a query. The leader then confirms its leadership with a quorum and replies with its commit index,
@@ -67,7 +67,7 @@ class StateAge:
 
     def query_due(self, now_s: float) -> int | None:
         """Return the number for a query to send now, or None if none is due."""
-        if self._asked and now_s - self._asked[-1][1] < ASK_INTERVAL_S:
+        if self._asked and now_s - self._asked[-1][1] < QUERY_INTERVAL_S:
             return None
         self._number += 1
         self._asked.append((self._number, now_s))
@@ -79,14 +79,14 @@ class StateAge:
         if asked_s is not None:
             self._answered.append((commit_index, asked_s))
 
-    def proved(self, as_of_s: float) -> None:
+    def confirmed(self, as_of_s: float) -> None:
         """Record that the applied state includes every change acknowledged before `as_of_s`."""
         self._as_of_s = as_of_s if self._as_of_s is None else max(self._as_of_s, as_of_s)
 
     def applied(self, index: int) -> None:
         """Advance the bound using the replies whose commit index is at or below the applied `index`."""
         while self._answered and self._answered[0][0] <= index:
-            self.proved(self._answered.popleft()[1])
+            self.confirmed(self._answered.popleft()[1])
 
     def staleness_s(self, now_s: float, applied_index: int) -> float | None:
         """Return the upper bound on staleness in seconds, or None if it is unknown."""

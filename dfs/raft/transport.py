@@ -153,26 +153,26 @@ class RaftTransport:
             self._back_off(peer)
 
     def link_up(self, link: Link) -> None:
-        """Send this master's `Life` after the handshake. The link is used once the peer's `Life` is accepted."""
+        """Send this master's introduction after the handshake. The link is used once the peer's is accepted."""
         if self._is_closed:
             link.abort()
-        elif link.introduces_itself:
+        elif link.sends_introduction:
             self._pending_links.add(link)
             link.queue(0, encode_raft(self.filter.introduction()))
             link.flush(self.durable)
         else:
-            self._meet(link, None)
+            self._check_introduction(link, None)
 
-    def _meet(self, link: Link, life: Life | None) -> None:
-        refusal = self.filter.refusal(link.peer, life)
+    def _check_introduction(self, link: Link, introduction: Life | None) -> None:
+        refusal = self.filter.refusal(link.peer, introduction)
         if refusal is None:
-            self._welcome(link, life)
+            self._establish(link, introduction)
             return
         reason, why = refusal
         self._pending_links.add(link)
         link.failure = AuthenticationFailed(why)
         self.link_refused(link, why)
-        if life is not None:
+        if introduction is not None:
             link.queue(0, encode_raft(Refused(self._journal.term, reason, why)))
             link.flush(self.durable)
         asyncio.get_running_loop().call_later(REFUSED_RETRY_S, link.abort)  # keeps the peer from redialing until then
@@ -199,7 +199,7 @@ class RaftTransport:
         self._logged_at_s = {key: at_s for key, at_s in self._logged_at_s.items() if now - at_s < LOG_REPEAT_S}
         return self._logged_at_s.setdefault((peer, why), now) == now
 
-    def _welcome(self, link: Link, life: Life | None) -> None:
+    def _establish(self, link: Link, introduction: Life | None) -> None:
         peer = link.peer
         self._pending_links.discard(link)
         link.welcome()
@@ -211,7 +211,7 @@ class RaftTransport:
         if peer in self._missing:
             self._missing[peer].clear()
         _log.info("raft_link_up", peer=peer, address=link.address)
-        self.filter.link_made(peer, life)
+        self.filter.link_made(peer, introduction)
         self._on_messages()
 
     def link_down(self, link: Link) -> None:
@@ -234,7 +234,7 @@ class RaftTransport:
             first = messages.pop(0)
             if not isinstance(first, Life):
                 raise ProtocolError(f"master {link.peer} did not identify itself; do all masters run the same version?")
-            self._meet(link, first)
+            self._check_introduction(link, first)
         peer = link.peer
         if self._links.get(peer) is not link:
             return  # rejected, or superseded by a newer link to the same master
@@ -253,12 +253,12 @@ class RaftTransport:
         link.queue(needed, encode_raft(message))
         return True
 
-    def say(self, peer: str, message: RaftMessage) -> bool:
+    def send_now(self, peer: str, message: RaftMessage) -> bool:
         """Send a message that depends only on the term, without waiting for `flush`; return False if disconnected."""
         link = self._links.get(peer)
         if link is None:
             return False
-        link.say(self._journal.vote_sequence, self._journal.durable, encode_raft(message))
+        link.send_now(self._journal.vote_sequence, self._journal.durable, encode_raft(message))
         return True
 
     def broadcast(self, message: RaftMessage) -> None:

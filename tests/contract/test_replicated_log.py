@@ -23,7 +23,7 @@ from dfs.raft.replicated_log import ReplicatedLog
 from tests.support.doubles.memory_log import MemoryGroup
 
 NAMES = ("m1", "m2", "m3")
-PATIENCE_S = 40.0  # timeout for a condition, allowing for a busy machine
+RETRY_TIMEOUT_S = 40.0  # timeout for a condition, allowing for a busy machine
 CALL_S = 20.0
 SHORT_S = 0.5  # for calls that cannot succeed
 
@@ -156,9 +156,9 @@ def run(harness: Harness, test: Callable[[], Awaitable[None]]) -> None:
 
 
 async def until(harness: Harness, condition: Callable[[], bool], what: str) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    retry_deadline = time.monotonic() + RETRY_TIMEOUT_S
     while not condition():
-        assert time.monotonic() < give_up, f"waited {PATIENCE_S} s for: {what}"
+        assert time.monotonic() < retry_deadline, f"waited {RETRY_TIMEOUT_S} s for: {what}"
         await harness.settle()
 
 
@@ -181,12 +181,12 @@ def distinct(commands: list[bytes]) -> list[bytes]:
 
 async def propose(harness: Harness, command: bytes) -> tuple[int, bytes]:
     """Propose until it succeeds, like a client without exactly-once sessions."""
-    give_up = time.monotonic() + PATIENCE_S
+    retry_deadline = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:
             result: tuple[int, bytes] = await harness.logs[await leader(harness)].propose(command, CALL_S)
         except DfsError:
-            assert time.monotonic() < give_up, f"{command!r} never succeeded"
+            assert time.monotonic() < retry_deadline, f"{command!r} never succeeded"
         else:
             return result
 
@@ -350,7 +350,7 @@ def test_leadership_changes_are_reported(harness: Harness) -> None:
                 await harness.stop(other)
         await until(harness, lambda: not harness.logs[old].is_leader, "a leader without a majority steps down")
         await until(harness, lambda: harness.leaderships[-1] == (old, False), "the loss of leadership is reported")
-        assert [told for told in harness.leaderships if told[0] == old] == [(old, True), (old, False)]
+        assert [reported for reported in harness.leaderships if reported[0] == old] == [(old, True), (old, False)]
 
     run(harness, test)
 
@@ -358,10 +358,10 @@ def test_leadership_changes_are_reported(harness: Harness) -> None:
 def test_a_proposal_in_progress_ends_when_the_log_is_closed(harness: Harness) -> None:
     async def test() -> None:
         name = await leader(harness)
-        pending = [asyncio.create_task(harness.logs[name].propose(b"%d" % n, PATIENCE_S)) for n in range(10)]
+        pending = [asyncio.create_task(harness.logs[name].propose(b"%d" % n, RETRY_TIMEOUT_S)) for n in range(10)]
         await asyncio.sleep(0)
         await harness.stop(name)
-        results = await asyncio.wait_for(asyncio.gather(*pending, return_exceptions=True), PATIENCE_S)
+        results = await asyncio.wait_for(asyncio.gather(*pending, return_exceptions=True), RETRY_TIMEOUT_S)
         assert all(isinstance(result, (tuple, OutcomeUnknown, NotLeader)) for result in results), results
 
     run(harness, test)
@@ -420,6 +420,6 @@ def test_leader_bounds_its_staleness(harness: Harness) -> None:
         await log.read_barrier(CALL_S)
         age_s = log.staleness_s()
         assert age_s is not None
-        assert 0 <= age_s < PATIENCE_S
+        assert 0 <= age_s < RETRY_TIMEOUT_S
 
     run(harness, test)

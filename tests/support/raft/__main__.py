@@ -42,7 +42,7 @@ def replay(seed: int, mutation: str | None) -> int:
 
 
 def _replay(seed: int) -> int:
-    outcome = run(seed, tell=_print)
+    outcome = run(seed, trace_line=_print)
     _print(_summary(outcome))
     again = run(seed)
     if again.digest != outcome.digest:

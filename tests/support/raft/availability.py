@@ -14,7 +14,7 @@ from tests.support.raft.world import Incarnation, RaftWorld
 
 CALM_DELAY_S = 0.0002  # mean network delay; too short to trigger an election
 CALM_AFTER_S = 1.0  # virtual; lets earlier, slower messages drain from the connections
-PATIENCE_S = 10.0  # virtual
+RECOVERY_TIMEOUT_S = 10.0  # virtual
 
 
 async def check_availability(
@@ -59,14 +59,14 @@ async def _check_leader_steps_down(
 
 async def _leader(processes: Callable[[], list[Incarnation]]) -> Incarnation:
     """Wait until there is one stable leader and all journals are fsynced, and return the leader."""
-    for _ in range(int(PATIENCE_S / 0.1)):
+    for _ in range(int(RECOVERY_TIMEOUT_S / 0.1)):
         leaders = [process for process in processes() if process.log.is_leader]
         if len(leaders) == 1:
             await asyncio.sleep(0.1)
             if leaders[0].log.is_leader and all(_is_quiet(process) for process in processes()):
                 return leaders[0]
         await asyncio.sleep(0.1)
-    raise InvariantViolation(f"no leader was elected within {PATIENCE_S} s although there were no faults")
+    raise InvariantViolation(f"no leader was elected within {RECOVERY_TIMEOUT_S} s although there were no faults")
 
 
 def _is_quiet(process: Incarnation) -> bool:

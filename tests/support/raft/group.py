@@ -111,11 +111,11 @@ class RaftGroup:
     def isolate(self, name: str) -> None:
         """Block all messages to and from a master."""
         transport = self.logs[name].node.transport
-        transport.__dict__.update(flush=lambda: None, say=lambda *_: True, link_messages=lambda *_: None)
+        transport.__dict__.update(flush=lambda: None, send_now=lambda *_: True, link_messages=lambda *_: None)
 
     def heal(self, name: str) -> None:
         transport = self.logs[name].node.transport
-        for changed in ("flush", "say", "link_messages"):
+        for changed in ("flush", "send_now", "link_messages"):
             del transport.__dict__[changed]
 
     async def leader(self, *, apart_from: str = "") -> tuple[str, RaftLog]:

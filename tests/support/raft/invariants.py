@@ -34,8 +34,8 @@ class InvariantChecker:
         self.votes: dict[tuple[int, str], str] = {}  # (term, computer): candidate, once the vote is on disk
         self.entries: dict[tuple[int, int], tuple[bytes, int | None]] = {}  # (log index, term): command, previous term
         self.stored: dict[tuple[str, int], int] = {}  # (computer, term): highest log index ever on its disk
-        self.on_vote: Callable[[Incarnation], None] = lambda _life: None
-        self.on_commit: Callable[[Incarnation], None] = lambda _life: None
+        self.on_vote: Callable[[Incarnation], None] = lambda _incarnation: None
+        self.on_commit: Callable[[Incarnation], None] = lambda _incarnation: None
 
     def check_step(self, process: Incarnation) -> None:
         if not process.log.node.is_running:

@@ -26,10 +26,10 @@ class OperatorErrors:
         self,
         world: RaftWorld,
         rng: random.Random,
-        say: Callable[[str], None],
+        send_now: Callable[[str], None],
         start: Callable[[MasterHost], None],
     ) -> None:
-        self._world, self._rng, self._trace, self._start = world, rng, say, start
+        self._world, self._rng, self._trace, self._start = world, rng, send_now, start
         self._copies: dict[str, Files] = {}  # by master: a `cp -a` copy of its data directory
         self._removed: dict[str, VirtualDisk] = {}  # by master: the disk of its replaced machine
         self.unnoticed: set[str] = set()  # masters with a rolled-back disk that have not yet stopped because of it

@@ -170,12 +170,12 @@ def _election_without_prevote() -> list[Change]:
 
 
 @_mutation("refusing votes while a leader is active")
-def _votes_beside_a_leader() -> list[Change]:
+def _votes_despite_live_leader() -> list[Change]:
     return [(MessageFilter, "_has_active_leader", lambda _filter: False)]
 
 
 @_mutation("sending the current term to a sender with an older one")
-def _stale_senders_not_told() -> list[Change]:
+def _stale_senders_not_answered() -> list[Change]:
     return [(MessageFilter, "_send_stale", _ignore)]
 
 
@@ -214,18 +214,18 @@ def _checkpoint_piece_commits() -> list[Change]:
 def _mismatch_commits_the_tail() -> list[Change]:
     disagree = MessageFilter._reject_mismatch
 
-    def hear_all(filter_: MessageFilter, peer: str, message: Append, previous: int) -> None:
+    def accept_all(filter_: MessageFilter, peer: str, message: Append, previous: int) -> None:
         filter_._engine.follow(peer, message.term, message.commit_index)
         disagree(filter_, peer, message, previous)
 
-    return [(MessageFilter, "_reject_mismatch", hear_all)]
+    return [(MessageFilter, "_reject_mismatch", accept_all)]
 
 
 # --- leadership and reads ------------------------------------------------------------------------------------------
 
 
 @_mutation("stepping down without a quorum")
-def _lonely_leader_stays() -> list[Change]:
+def _leader_stays_without_quorum() -> list[Change]:
     make: Any = vars(raft_engine)["SyncObjConf"]
 
     def conf(**options: Any) -> Any:
@@ -246,11 +246,11 @@ def _read_without_round() -> list[Change]:
 
 @_mutation("delaying reads until the leader has applied an entry of its own term")
 def _read_before_own_entry() -> list[Change]:
-    return [(Engine, "leads_with_own_entry", property(lambda engine: engine.is_leader))]
+    return [(Engine, "is_leader_ready", property(lambda engine: engine.is_leader))]
 
 
 @_mutation("failing pending operations when leadership is lost")
-def _waits_not_ended() -> list[Change]:
+def _waiters_not_failed() -> list[Change]:
     return [(RaftLog, "_fail_waiting", _ignore)]
 
 
@@ -292,18 +292,18 @@ def _empty_master_votes() -> list[Change]:
 
 @_mutation("rejecting the old disk of a replaced master")
 def _old_disk_accepted() -> list[Change]:
-    return [(Identity, "refusal", lambda _identity, _peer, _life: None)]
+    return [(Identity, "refusal", lambda _identity, _peer, _incarnation: None)]
 
 
 @_mutation("recording a joining master's disk ID before answering it")
-def _newcomer_not_noted() -> list[Change]:
-    note = MessageFilter._record_disk
+def _joining_disk_not_recorded() -> list[Change]:
+    record = MessageFilter._record_disk
 
-    def note_members(filter_: MessageFilter, peer: str) -> None:
+    def record_members(filter_: MessageFilter, peer: str) -> None:
         if peer in filter_._introductions and filter_._introductions[peer].is_member:
-            note(filter_, peer)
+            record(filter_, peer)
 
-    return [(MessageFilter, "_record_disk", note_members)]
+    return [(MessageFilter, "_record_disk", record_members)]
 
 
 @_mutation("detecting a copied data directory")

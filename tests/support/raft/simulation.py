@@ -46,9 +46,9 @@ class Outcome:
     faults: dict[str, int] = field(default_factory=dict)
 
 
-def run(seed: int, *, tell: Callable[[str], None] | None = None, plan: Plan | None = None) -> Outcome:
-    """Simulate one seed, passing each line of the trace to `tell`."""
-    simulation = RaftSimulation(plan or Plan.of(seed), tell or (lambda _line: None))
+def run(seed: int, *, trace_line: Callable[[str], None] | None = None, plan: Plan | None = None) -> Outcome:
+    """Simulate one seed, passing each line of the trace to `trace_line`."""
+    simulation = RaftSimulation(plan or Plan.of(seed), trace_line or (lambda _line: None))
     with _quiet(), simulation.world.installed():
         return simulation.run()
 
@@ -80,14 +80,14 @@ def _quiet() -> Iterator[None]:
 class RaftSimulation:
     """The driver of one run: it starts masters and clients, injects faults and checks the result."""
 
-    def __init__(self, plan: Plan, tell: Callable[[str], None]) -> None:
+    def __init__(self, plan: Plan, trace_line: Callable[[str], None]) -> None:
         self.plan = plan
         self.world = RaftWorld(
             plan.seed, plan.size, plan.limits, net_delay_s=plan.net_delay_s, duplicate_rate=plan.duplicate_rate
         )
         self.checker = InvariantChecker(self.world)
         self.history = History()
-        self._write_trace = tell
+        self._write_trace = trace_line
         self._outcome = Outcome(plan.seed)
         self._rng = random.Random(f"{plan.seed} faults")
         self._clients = [Client(self.world, f"c{n}", self.history, plan.keys) for n in range(1, plan.clients + 1)]

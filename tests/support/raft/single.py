@@ -61,7 +61,7 @@ class Recorder(RaftTransport):
         self.needed.append(needed)
         return True
 
-    def say(self, peer: str, message: RaftMessage) -> bool:
+    def send_now(self, peer: str, message: RaftMessage) -> bool:
         return self.put(peer, message, 0)
 
 
@@ -114,10 +114,10 @@ class SingleNode:
     def leadership_confirmed(self, peer: str, number: int) -> None:
         self.confirmed.append((peer, number))
 
-    def age_asked(self, peer: str, number: int) -> None:
+    def on_age_query(self, peer: str, number: int) -> None:
         self.prevotes.append((peer, number))
 
-    def age_answered(self, number: int, commit_index: int) -> None:
+    def on_age_reply(self, number: int, commit_index: int) -> None:
         self.confirmed.append((str(number), commit_index))
 
     def sync(self) -> None:
@@ -143,7 +143,7 @@ class SingleNode:
         for peer in self.transport.peers:
             self.acknowledge(peer)
         self.engine.tick()
-        assert self.engine.leads_with_own_entry
+        assert self.engine.is_leader_ready
 
     def acknowledge(self, peer: str, next_index: int | None = None, serial: int = 10**9) -> None:
         upto = self.journal.last_index + 1 if next_index is None else next_index

@@ -307,12 +307,12 @@ class RaftWorld:
         """Occasionally schedule a second delivery of a message, to whichever process the host runs by then."""
         if self._echo_rng.random() < self.duplicate_rate and not isinstance(message, _NEVER_DUPLICATED):
             delay_s = self._echo_rng.choice((0.01, 0.1, 0.5, 1.5)) * self._echo_rng.random()
-            folders = self.hosts[peer].directory_count
-            self.loop.call_later(delay_s, self._echo, peer, folders, host, message, context=_NO_MACHINE)
+            directory_count = self.hosts[peer].directory_count
+            self.loop.call_later(delay_s, self._echo, peer, directory_count, host, message, context=_NO_MACHINE)
 
-    def _echo(self, peer: str, folders: int, host: MasterHost, message: RaftMessage) -> None:
+    def _echo(self, peer: str, directory_count: int, host: MasterHost, message: RaftMessage) -> None:
         process = host.process
-        if folders != self.hosts[peer].directory_count:
+        if directory_count != self.hosts[peer].directory_count:
             return  # the join protocol assumes that no message from the sender's previous disk is in transit
         if self.duplicate_rate and process is not None and process.is_started and self.net.is_open(peer, host.computer):
             self.loop.call_soon(process.receive_duplicate, peer, message, context=process.machine.context.copy())

@@ -120,12 +120,12 @@ def is_running(pid: int) -> bool:
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_orphaned_child_does_not_publish_its_checkpoint(directory: CheckpointFolder, tmp_path: Path) -> None:
     """The master dies during the child's fsync, so a restarted master may be writing the same temporary file."""
-    told = tmp_path / "child"
+    reported = tmp_path / "child"
 
     def dump() -> Iterator[bytes]:
         yield from PIECES
-        told.with_suffix(".new").write_text(str(os.getpid()))
-        told.with_suffix(".new").rename(told)
+        reported.with_suffix(".new").write_text(str(os.getpid()))
+        reported.with_suffix(".new").rename(reported)
         while os.getppid() == master:
             time.sleep(0.005)
 
@@ -137,12 +137,12 @@ def test_orphaned_child_does_not_publish_its_checkpoint(directory: CheckpointFol
         finally:
             os._exit(0)
     deadline = time.monotonic() + 20
-    while not told.exists():
+    while not reported.exists():
         assert time.monotonic() < deadline, "no checkpoint is written"
         time.sleep(0.005)
     os.kill(master, signal.SIGKILL)
     os.waitpid(master, 0)
-    while is_running(int(told.read_text())):
+    while is_running(int(reported.read_text())):
         assert time.monotonic() < deadline, "the checkpoint child did not exit"
         time.sleep(0.005)
     assert directory.indexes() == []

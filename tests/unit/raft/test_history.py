@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from dfs.errors import StorageCorrupt
 from dfs.raft.journal import Journal
-from dfs.raft.records import LogSums, parse_record
+from dfs.raft.records import LogChecksums, parse_record
 from dfs.raft.wire import Append, AppendReply
 from tests.support.raft.single import SingleNode as Node
 from tests.support.raft.single import append, entries, entry, journal_directory
@@ -102,15 +102,15 @@ def test_mark_does_not_cover_its_own_batch(directory: Path) -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(
-    cuts=st.lists(st.tuples(st.integers(1, 30), st.integers(1, 9)), max_size=6),
+    truncations=st.lists(st.tuples(st.integers(1, 30), st.integers(1, 9)), max_size=6),
     forgotten=st.integers(0, 20),
 )
-def test_checksums_depend_only_on_the_log(cuts: list[tuple[int, int]], forgotten: int) -> None:
+def test_checksums_depend_only_on_the_log(truncations: list[tuple[int, int]], forgotten: int) -> None:
     """Truncating, rewriting and compacting the log does not affect the checksum."""
-    log, sums = [entry(index, 1) for index in range(1, 31)], LogSums()
+    log, sums = [entry(index, 1) for index in range(1, 31)], LogChecksums()
     for one in log:
         sums.append(*one)
-    for term, (cut, count) in enumerate(cuts, 2):
+    for term, (cut, count) in enumerate(truncations, 2):
         if cut > len(log):
             continue
         new = [entry(index, term) for index in range(cut + 1, cut + 1 + count)]
@@ -118,7 +118,7 @@ def test_checksums_depend_only_on_the_log(cuts: list[tuple[int, int]], forgotten
         for one in new:
             sums.append(*one)
     sums.forget_before(min(forgotten, len(log)))
-    queued = LogSums()
+    queued = LogChecksums()
     for one in log:
         queued.append(*one)
     assert sums.start == queued.start == 1
@@ -135,7 +135,7 @@ def test_checksums_survive_restarts_and_segment_deletion(directory: Path) -> Non
         assert total is not None
         return total
 
-    queued = LogSums()
+    queued = LogChecksums()
     for index in range(1, 41):
         queued.append(b"%d" % index * 300, index, 1)
     for upto in (10, 20, 30, 40):

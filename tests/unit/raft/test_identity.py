@@ -18,7 +18,7 @@ def identity(directory: Path, *listed: str, is_member: bool = True) -> Identity:
     return Identity(directory, "m1", listed or MASTERS, is_member=is_member, fsync=False)
 
 
-def life(
+def introduction_of(
     disk: str, generation: int = 0, *, term: int = 5, last: int = 50, is_member: bool = True, **masters: tuple[int, str]
 ) -> Life:
     return Life(term, last, disk, generation, is_member, 2, masters)
@@ -43,7 +43,7 @@ def test_config_may_add_masters_while_the_old_ones_are_a_quorum(
     if fits:
         again.check_listed()
         identity(tmp_path, *names[:had]).check_listed()  # a name that never connected may be a typo, and can be removed
-        again.note("m4" if had == 3 else "m3", life("d4"))
+        again.record_disk("m4" if had == 3 else "m3", introduction_of("d4"))
         with pytest.raises(ConfigError, match="lacks"):
             identity(tmp_path, *names[:had]).check_listed()
     else:
@@ -64,78 +64,82 @@ def test_damaged_identity_file_is_rejected_with_advice(tmp_path: Path) -> None:
 
 def test_replaced_disk_is_rejected_even_after_a_restart(tmp_path: Path) -> None:
     first = identity(tmp_path)
-    first.note("m3", life("old"))
-    assert first.refusal("m3", life("old")) is None
-    assert first.refusal("m3", life("new", is_member=False)) is None, "an empty disk may join"
-    first.note("m3", life("new"))
-    refusal = identity(tmp_path).refusal("m3", life("old"))
+    first.record_disk("m3", introduction_of("old"))
+    assert first.refusal("m3", introduction_of("old")) is None
+    assert first.refusal("m3", introduction_of("new", is_member=False)) is None, "an empty disk may join"
+    first.record_disk("m3", introduction_of("new"))
+    refusal = identity(tmp_path).refusal("m3", introduction_of("old"))
     assert refusal is not None
     assert "was replaced" in refusal[1]
-    assert identity(tmp_path).refusal("m3", life("new")) is None
+    assert identity(tmp_path).refusal("m3", introduction_of("new")) is None
 
 
 def test_disk_behind_its_acknowledgements_is_rejected_as_rolled_back(tmp_path: Path) -> None:
     known = identity(tmp_path)
-    known.note("m2", life("d2"))
+    known.record_disk("m2", introduction_of("d2"))
     known.seen["m2"] = (5, 40)
     for now in ((5, 40), (5, 41), (6, 3)):
-        assert known.refusal("m2", life("d2", term=now[0], last=now[1])) is None, "the log has not gone back"
+        assert known.refusal("m2", introduction_of("d2", term=now[0], last=now[1])) is None, "the log has not gone back"
     for now in ((5, 39), (4, 90)):
-        refusal = known.refusal("m2", life("d2", term=now[0], last=now[1]))
+        refusal = known.refusal("m2", introduction_of("d2", term=now[0], last=now[1]))
         assert refusal is not None
         assert refusal[0] is Refusal.SET_BACK
     known.save()
-    assert identity(tmp_path).refusal("m2", life("d2", term=5, last=39)) is not None, "the position is persisted"
-    assert known.refusal("m2", life("d2", term=1, last=1, is_member=False)) is None, "a joining master is exempt"
+    assert identity(tmp_path).refusal("m2", introduction_of("d2", term=5, last=39)) is not None, (
+        "the position is persisted"
+    )
+    assert known.refusal("m2", introduction_of("d2", term=1, last=1, is_member=False)) is None, (
+        "a joining master is exempt"
+    )
 
 
 def test_rollback_is_detected_although_the_term_has_increased(tmp_path: Path) -> None:
     """The rolled-back master first connected to a peer that remembers less of its log."""
     known = identity(tmp_path)
-    before = msgspec.structs.replace(life("d2", term=4, last=61), run=7)
-    known.note("m2", before)
+    before = msgspec.structs.replace(introduction_of("d2", term=4, last=61), run=7)
+    known.record_disk("m2", before)
     known.seen["m2"] = (4, 61)
-    now = msgspec.structs.replace(life("d2", term=6, last=58), run=8, begun=(4, 58))
+    now = msgspec.structs.replace(introduction_of("d2", term=6, last=58), run=8, begun=(4, 58))
     refusal = known.refusal("m2", now)
     assert refusal is not None
     assert refusal[0] is Refusal.SET_BACK
     same = msgspec.structs.replace(now, run=7)
     assert known.refusal("m2", same) is None, "a running process may truncate entries that a newer leader lacks"
-    sound = msgspec.structs.replace(now, begun=(4, 61))
-    assert known.refusal("m2", sound) is None
-    known.meet("m2", sound)
+    intact = msgspec.structs.replace(now, begun=(4, 61))
+    assert known.refusal("m2", intact) is None
+    known.record_process("m2", intact)
     known.seen["m2"] = (6, 58)
-    assert known.refusal("m2", sound) is None, "a process's later progress is not compared with its own start"
+    assert known.refusal("m2", intact) is None, "a process's later progress is not compared with its own start"
 
 
 def test_copy_learns_disk_ids_from_members(tmp_path: Path) -> None:
     copied = identity(tmp_path)
-    copied.note("m3", life("old"))
+    copied.record_disk("m3", introduction_of("old"))
     disk = copied.disk
     copied.reset_disk_id()
     assert copied.disk != disk
     again = identity(tmp_path, is_member=False)
-    assert again.refusal("m3", life("new")) is None, "the copy's disk IDs may be outdated"
-    again.learn(life("d2", m1=(1, disk), m3=(2, "new")))
-    assert again.refusal("m3", life("old", 1)) is not None
-    assert again.refusal("m3", life("new", 2)) is None
+    assert again.refusal("m3", introduction_of("new")) is None, "the copy's disk IDs may be outdated"
+    again.merge_disk_ids(introduction_of("d2", m1=(1, disk), m3=(2, "new")))
+    assert again.refusal("m3", introduction_of("old", 1)) is not None
+    assert again.refusal("m3", introduction_of("new", 2)) is None
     assert again.generation == 2, "its previous disk was generation 1"
 
 
 def test_replaced_master_cannot_mislead_a_joining_master(tmp_path: Path) -> None:
     """The replaced master was powered off before the others got their current disks, and connects first."""
     joining = identity(tmp_path, is_member=False)
-    old = life("old m2", 1, m3=(1, "old m3"))
-    joining.note("m2", old)
-    joining.learn(old)
-    assert joining.refusal("m3", life("m3 of today", 2)) is None
-    assert joining.refusal("m2", life("m2 of today", 2)) is None
-    joining.learn(life("m3 of today", 2, m2=(2, "m2 of today")))
+    old = introduction_of("old m2", 1, m3=(1, "old m3"))
+    joining.record_disk("m2", old)
+    joining.merge_disk_ids(old)
+    assert joining.refusal("m3", introduction_of("m3 of today", 2)) is None
+    assert joining.refusal("m2", introduction_of("m2 of today", 2)) is None
+    joining.merge_disk_ids(introduction_of("m3 of today", 2, m2=(2, "m2 of today")))
     assert joining.is_replaced("m2", old)
 
 
 def test_joining_master_requires_all_masters_in_its_config(tmp_path: Path) -> None:
-    refusal = identity(tmp_path, is_member=False).refusal("m2", life("d2", m5=(1, "d5")))
+    refusal = identity(tmp_path, is_member=False).refusal("m2", introduction_of("d2", m5=(1, "d5")))
     assert refusal is not None
     assert "lacks [master:m5]" in refusal[1]
 

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import StorageCorrupt
-from dfs.raft.membership import ASK_INTERVAL_S as JOIN_INTERVAL_S
 from dfs.raft.membership import MARKER, ROUND_TIMEOUT_S, Membership, PeerStatus, write_marker
-from dfs.raft.rounds import ASK_INTERVAL_S, StateAge
+from dfs.raft.membership import QUERY_INTERVAL_S as JOIN_INTERVAL_S
+from dfs.raft.rounds import QUERY_INTERVAL_S, StalenessBound
 
 EMPTY, BLANK, MEMBER, LEADER = PeerStatus
 
 
-def newcomer(directory: Path, *peers: str) -> Membership:
+def joining_master(directory: Path, *peers: str) -> Membership:
     """Return the membership of an empty master that has just sent its join queries."""
     made = Membership(directory, "a", peers, fsync=False)
     assert made.round_due(100.0) == made.round
@@ -22,12 +22,12 @@ def newcomer(directory: Path, *peers: str) -> Membership:
 
 
 def test_an_empty_master_may_neither_vote_nor_follow(tmp_path: Path) -> None:
-    made = newcomer(tmp_path, "b", "c")
+    made = joining_master(tmp_path, "b", "c")
     assert (made.is_member, made.may_follow, made.is_founder) == (False, False, False)
 
 
 def test_empty_master_follows_once_all_peers_report_their_terms(tmp_path: Path) -> None:
-    made = newcomer(tmp_path, "b", "c")
+    made = joining_master(tmp_path, "b", "c")
     assert not made.answered("b", made.round, 7, LEADER, 50)
     assert not made.may_follow
     assert made.answered("c", made.round, 9, MEMBER, 40)
@@ -35,7 +35,7 @@ def test_empty_master_follows_once_all_peers_report_their_terms(tmp_path: Path) 
 
 
 def test_reply_to_another_process_or_round_is_ignored(tmp_path: Path) -> None:
-    made, other = newcomer(tmp_path, "b", "c"), newcomer(tmp_path, "b", "c")
+    made, other = joining_master(tmp_path, "b", "c"), joining_master(tmp_path, "b", "c")
     assert made.round != other.round
     for peer in ("b", "c"):
         assert not made.answered(peer, other.round, 1, MEMBER, 1)
@@ -44,7 +44,7 @@ def test_reply_to_another_process_or_round_is_ignored(tmp_path: Path) -> None:
 
 
 def test_replies_of_different_rounds_are_not_combined(tmp_path: Path) -> None:
-    made = newcomer(tmp_path, "b", "c")
+    made = joining_master(tmp_path, "b", "c")
     made.answered("b", made.round, 0, EMPTY, 1)
     before = made.round
     assert made.round_due(100.0 + 2 * JOIN_INTERVAL_S) == before, "the round is retried until it times out"
@@ -55,7 +55,7 @@ def test_replies_of_different_rounds_are_not_combined(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("standings", [(EMPTY, EMPTY), (EMPTY, BLANK), (BLANK, BLANK)])
 def test_all_empty_masters_bootstrap_a_cluster(standings: tuple[PeerStatus, PeerStatus], tmp_path: Path) -> None:
-    made = newcomer(tmp_path, "b", "c")
+    made = joining_master(tmp_path, "b", "c")
     for peer, standing in zip("bc", standings, strict=True):
         made.answered(peer, made.round, 0, standing, 1)
     assert made.is_founder
@@ -64,7 +64,7 @@ def test_all_empty_masters_bootstrap_a_cluster(standings: tuple[PeerStatus, Peer
 
 
 def test_two_empty_masters_of_three_never_bootstrap(tmp_path: Path) -> None:
-    made = newcomer(tmp_path, "b", "c")
+    made = joining_master(tmp_path, "b", "c")
     made.answered("b", made.round, 0, EMPTY, 1)
     assert not any((made.is_founder, made.may_follow))
     made.answered("c", made.round, 5, MEMBER, 9)
@@ -78,7 +78,7 @@ def test_two_empty_masters_of_three_never_bootstrap(tmp_path: Path) -> None:
 )
 def test_enough_members_are_needed(peer_count: int, members: int, follows: bool, tmp_path: Path) -> None:
     peers = [f"p{number}" for number in range(peer_count)]
-    made = newcomer(tmp_path, *peers)
+    made = joining_master(tmp_path, *peers)
     for number, peer in enumerate(peers):
         made.answered(peer, made.round, 3, MEMBER if number < members else EMPTY, 9)
     assert made.may_follow is follows
@@ -86,7 +86,7 @@ def test_enough_members_are_needed(peer_count: int, members: int, follows: bool,
 
 
 def test_master_joins_once_the_leaders_log_is_on_its_disk(tmp_path: Path) -> None:
-    made = newcomer(tmp_path, "b", "c")
+    made = joining_master(tmp_path, "b", "c")
     made.answered("b", made.round, 4, LEADER, 50)
     made.answered("c", made.round, 4, MEMBER, 45)
     made.matched = (4, 49)
@@ -98,7 +98,7 @@ def test_master_joins_once_the_leaders_log_is_on_its_disk(tmp_path: Path) -> Non
 
 
 def test_match_with_a_stale_leader_does_not_count(tmp_path: Path) -> None:
-    made = newcomer(tmp_path, "b", "c")
+    made = joining_master(tmp_path, "b", "c")
     made.answered("b", made.round, 4, LEADER, 50)
     made.answered("c", made.round, 6, MEMBER, 70)
     made.matched = (4, 60)
@@ -109,7 +109,7 @@ def test_match_with_a_stale_leader_does_not_count(tmp_path: Path) -> None:
 
 
 def test_single_master_bootstraps_its_cluster(tmp_path: Path) -> None:
-    assert newcomer(tmp_path).is_founder
+    assert joining_master(tmp_path).is_founder
 
 
 def test_member_stays_a_member_and_sends_no_join_query(tmp_path: Path) -> None:
@@ -140,10 +140,10 @@ def test_marker_of_another_master_is_rejected(content: bytes, tmp_path: Path) ->
 
 
 def test_staleness_counts_from_the_query_once_the_log_is_applied() -> None:
-    age = StateAge()
+    age = StalenessBound()
     assert age.staleness_s(10.0, 100) is None
     assert age.query_due(10.0) == 1
-    assert age.query_due(10.0 + ASK_INTERVAL_S / 2) is None
+    assert age.query_due(10.0 + QUERY_INTERVAL_S / 2) is None
     age.answered(1, 101)
     assert age.staleness_s(11.0, 100) is None, "entry 101 is not applied here yet"
     assert age.staleness_s(12.0, 101) == 2.0
@@ -151,7 +151,7 @@ def test_staleness_counts_from_the_query_once_the_log_is_applied() -> None:
 
 
 def test_unknown_and_late_replies_do_not_reduce_staleness() -> None:
-    age = StateAge()
+    age = StalenessBound()
     assert age.query_due(10.0) == 1
     age.answered(7, 1)
     assert age.staleness_s(11.0, 100) is None
@@ -165,20 +165,20 @@ def test_unknown_and_late_replies_do_not_reduce_staleness() -> None:
 
 
 def test_copies_do_not_bootstrap_and_report_the_longest_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    made = newcomer(tmp_path, "b", "c")
+    made = joining_master(tmp_path, "b", "c")
     made.log_end = (3, 70)
     for now_s in (100.0, 120.0, 140.0):
         made.round_due(now_s)
         made.answered("b", made.round, 4, EMPTY, 60, 4, has_log=True)
         made.answered("c", made.round, 4, EMPTY, 1, 0)
         assert not any((made.is_founder, made.may_follow))
-    told = [vars(record) for record in caplog.records if record.getMessage() == "only_copies"]
-    assert told
-    assert "b has the longest log" in str(told[0]), "the term takes precedence over the length"
+    reported = [vars(record) for record in caplog.records if record.getMessage() == "only_copies"]
+    assert reported
+    assert "b has the longest log" in str(reported[0]), "the term takes precedence over the length"
 
 
 def test_empty_master_does_not_bootstrap_next_to_a_copy_with_a_log(tmp_path: Path) -> None:
-    made = newcomer(tmp_path, "b", "c")
+    made = joining_master(tmp_path, "b", "c")
     made.answered("b", made.round, 0, BLANK, 1)
     made.answered("c", made.round, 0, EMPTY, 9, 1, has_log=True)
     assert not made.is_founder

@@ -395,9 +395,8 @@ def force_fast_disk(journal: Journal, inbox: Inbox) -> None:
     inbox.sync()
 
 
-def unsettled(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Journal:
-    """Return a journal whose writer believes that it knows of a batch without MARK already, and has all the time in the
-    world for it: nothing wakes it, and it never stands in the way of the loop."""
+def journal_with_idle_writer(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Journal:
+    """Return a journal whose writer thread sleeps in a very long MARK delay, so that it never blocks inline writes."""
     monkeypatch.setattr(raft_journal, "_MARK_DELAY_S", 1e6)
     journal = open_journal(directory)
     journal._needs_mark = True
@@ -409,7 +408,7 @@ def is_disk_fast(journal: Journal) -> bool:
 
 
 def test_fast_disk_is_written_inline_by_flush(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    journal = unsettled(directory, monkeypatch)
+    journal = journal_with_idle_writer(directory, monkeypatch)
     inbox = Inbox(journal)
     journal.set_vote(2, "m1")
     force_fast_disk(journal, inbox)
@@ -425,10 +424,10 @@ def test_fast_disk_is_written_inline_by_flush(directory: Path, monkeypatch: pyte
         patch.setattr(os, "pwrite", seen)
         for index in range(1, 20):
             journal.append(b"command %d" % index, index, 2)
-            told = inbox.durable_count
+            reported = inbox.durable_count
             journal.flush()
             assert (journal.durable, journal.durable_index) == (journal.sequence, index)
-            assert inbox.durable_count == told + 1
+            assert inbox.durable_count == reported + 1
     assert writers == {threading.current_thread().name}
     copy = directory.with_name("killed")
     shutil.copytree(directory, copy)
@@ -468,7 +467,7 @@ def test_disk_counts_as_fast_after_fast_syncs_until_a_stall(directory: Path) -> 
 
 
 def test_nothing_becomes_durable_after_a_failed_inline_write(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    journal = unsettled(directory, monkeypatch)
+    journal = journal_with_idle_writer(directory, monkeypatch)
     inbox = Inbox(journal)
     journal.append(b"safe", 1, 1)
     force_fast_disk(journal, inbox)

@@ -118,17 +118,17 @@ def test_leader_does_not_spin_while_a_follower_awaits_a_checkpoint(
 
 
 def test_slow_follower_is_paused_until_its_backlog_drains(node: SingleNode) -> None:
-    def heard() -> int:
+    def delivered() -> int:
         node.transport.sent.clear()
         node.propose(b"x")
         return sum(peer == "b" for peer, _ in node.transport.sent)
 
     node.lead()
     node.transport.waiting["b"] = BACKLOG_HIGH + 1
-    assert heard() == 1
-    assert heard() == 0
+    assert delivered() == 1
+    assert delivered() == 0
     node.engine.resume_followers()
-    assert heard() == 0
+    assert delivered() == 0
     node.transport.waiting["b"] = 0
     node.engine.resume_followers()
-    assert heard() == 1
+    assert delivered() == 1

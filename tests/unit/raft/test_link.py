@@ -208,10 +208,10 @@ def test_dialer_survives_an_unexpected_exception(monkeypatch: pytest.MonkeyPatch
 
 
 def test_dialer_tries_each_address_of_a_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    places = tuple(
+    addresses = tuple(
         ResolvedAddress(socket.AF_INET, socket.SOCK_STREAM, 6, (host, 0)) for host in ("192.0.2.1", "192.0.2.2")
     )
-    monkeypatch.setattr(raft_transport, "NAMES", Resolver(lambda _host: places))
+    monkeypatch.setattr(raft_transport, "NAMES", Resolver(lambda _host: addresses))
     dialled: list[str] = []
 
     async def trial() -> None:
@@ -266,26 +266,30 @@ class Listener:
     term = durable = vote_sequence = 0
 
     def __init__(self, disk: str) -> None:
-        self.disk, self.made, self.heard = disk, 0, list[RaftMessage]()
-        self.is_told = asyncio.Event()
+        self.disk, self.made, self.received_messages = disk, 0, list[RaftMessage]()
+        self.is_notified = asyncio.Event()
         self.transport: raft_transport.RaftTransport | None = None
 
     def introduction(self) -> Life:
         return Life(0, 0, self.disk, 1, True, 2, {})
 
-    def refusal(self, _peer: str, life: Life | None) -> tuple[Refusal, str] | None:
-        return (Refusal.OTHER, "that disk was replaced") if life is not None and life.disk == "old" else None
+    def refusal(self, _peer: str, introduction: Life | None) -> tuple[Refusal, str] | None:
+        return (
+            (Refusal.OTHER, "that disk was replaced")
+            if introduction is not None and introduction.disk == "old"
+            else None
+        )
 
-    def link_made(self, _peer: str, _life: Life | None) -> None:
+    def link_made(self, _peer: str, _introduction: Life | None) -> None:
         self.made += 1
 
     def link_lost(self, _peer: str) -> None: ...
 
     def received(self, peer: str, message: RaftMessage) -> None:
-        self.heard.append(message)
+        self.received_messages.append(message)
         if isinstance(message, Refused) and self.transport is not None:
             self.transport.refused_by(peer, message.text)
-            self.is_told.set()
+            self.is_notified.set()
 
 
 @pytest.mark.parametrize("dialer", ["good", "refused"])
@@ -305,7 +309,7 @@ def test_rejected_peer_gets_the_reason_and_backs_off(
             listener.transport = transport
             transports.append(transport)
         async with asyncio.timeout(60):
-            await refused.is_told.wait()
+            await refused.is_notified.wait()
         for transport, name in zip(transports, ("refused", "good"), strict=True):
             assert transport._dial_after_s[names[name]] > time.monotonic() + 500
         assert transports[0].connected == ()
@@ -314,6 +318,6 @@ def test_rejected_peer_gets_the_reason_and_backs_off(
             await transport.drain()
 
     asyncio.run(trial())
-    assert refused.heard == [Refused(0, Refusal.OTHER, "that disk was replaced")]
+    assert refused.received_messages == [Refused(0, Refusal.OTHER, "that disk was replaced")]
     assert good.made == 0, "it never counted as connected"
     assert sum("that disk was replaced" in record.getMessage() + str(vars(record)) for record in caplog.records) == 2

@@ -10,7 +10,7 @@ import pytest
 
 from dfs.raft import journal as raft_journal
 from dfs.raft.journal import Journal, sync_files
-from dfs.raft.records import NOTES, handle_of, is_copy
+from dfs.raft.records import SEGMENT_INFO_FILE, handle_of, is_copy
 from tests.support.raft.single import journal_directory
 
 
@@ -22,8 +22,8 @@ def directory() -> Iterator[Path]:
         yield name / "log"
 
 
-def write(directory: Path, lives: int = 1, count: int = 5) -> None:
-    for _ in range(lives):
+def write(directory: Path, runs: int = 1, count: int = 5) -> None:
+    for _ in range(runs):
         journal = Journal(directory, name="m1", fsync=False, segment_size=4096)
         journal.attach(lambda *_: None, lambda: None, lambda _error: None)
         for _ in range(count):
@@ -43,7 +43,7 @@ def copy_back(directory: Path) -> None:
 
 @pytest.mark.parametrize("fsync", [True, False])
 def test_a_copied_journal_is_recognised_until_it_is_opened(fsync: bool, directory: Path) -> None:
-    write(directory, lives=2)
+    write(directory, runs=2)
     assert not is_copy(directory, fsync=fsync)
     copy_back(directory)
     assert is_copy(directory, fsync=fsync)
@@ -52,7 +52,7 @@ def test_a_copied_journal_is_recognised_until_it_is_opened(fsync: bool, director
 
 
 def test_copy_is_fsynced_before_use(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write(directory, lives=2)
+    write(directory, runs=2)
     copy_back(directory)
     synced: set[Path] = set()
     monkeypatch.setattr("os.fsync", lambda fd: synced.add(Path(f"/proc/self/fd/{fd}").readlink()))
@@ -67,7 +67,7 @@ def test_moved_directory_is_not_a_copy(directory: Path) -> None:
 
 
 def test_a_newer_segment_from_a_copy_is_recognised_beside_older_originals(directory: Path) -> None:
-    write(directory, lives=2)
+    write(directory, runs=2)
     newest = max(directory.glob("*.seg"))
     data = newest.read_bytes()
     newest.rename(newest.with_suffix(".old"))
@@ -78,11 +78,11 @@ def test_a_newer_segment_from_a_copy_is_recognised_beside_older_originals(direct
 def test_segments_from_an_older_version_are_not_a_copy(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A master was downgraded to an older version and is upgraded again."""
     write(directory)
-    notes = (directory / NOTES).read_bytes()
+    infos = (directory / SEGMENT_INFO_FILE).read_bytes()
     with monkeypatch.context() as older:
-        older.setattr(raft_journal, "NOTED", 0)
+        older.setattr(raft_journal, "HAS_SEGMENT_INFO", 0)
         write(directory)
-    (directory / NOTES).write_bytes(notes)
+    (directory / SEGMENT_INFO_FILE).write_bytes(infos)
     assert not is_copy(directory, fsync=True)
     copy_back(directory)
     assert is_copy(directory, fsync=True)
@@ -94,19 +94,19 @@ def test_segment_handle_is_recorded_before_the_rename(directory: Path, monkeypat
     replace, known = raft_journal.replace_file, set(directory.glob("*.seg"))
     seen: list[bool] = []
 
-    def note(path: Path, data: bytes, *, fsync: bool) -> None:
+    def record(path: Path, data: bytes, *, fsync: bool) -> None:
         seen.append(set(directory.glob("*.seg")) == known)
         replace(path, data, fsync=fsync)
 
-    monkeypatch.setattr(raft_journal, "replace_file", note)
+    monkeypatch.setattr(raft_journal, "replace_file", record)
     write(directory, count=1)
     assert seen == [True]
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]"])
-def test_unreadable_segment_notes_are_ignored(content: bytes, directory: Path) -> None:
+def test_unreadable_segment_info_is_ignored(content: bytes, directory: Path) -> None:
     write(directory)
-    (directory / NOTES).write_bytes(content)
+    (directory / SEGMENT_INFO_FILE).write_bytes(content)
     assert not is_copy(directory, fsync=True)
 
 

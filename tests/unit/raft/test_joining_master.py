@@ -42,7 +42,7 @@ def node(directory: Path) -> Iterator[Node]:
     node.engine.stop()
 
 
-def newcomer(directory: Path) -> tuple[Node, Membership]:
+def joining_master(directory: Path) -> tuple[Node, Membership]:
     membership = Membership(directory, "a", ("b", "c"), fsync=False)
     node = Node(directory, membership=membership)
     membership.round_due(100.0)
@@ -50,7 +50,7 @@ def newcomer(directory: Path) -> tuple[Node, Membership]:
 
 
 def test_empty_master_ignores_raft_until_all_peers_report_their_terms(directory: Path) -> None:
-    node, membership = newcomer(directory)
+    node, membership = joining_master(directory)
     answers = [
         *node.get("b", append(1, entries(2, 5), previous_term=0)),
         *node.get("b", RequestVote(9, 9, 9, True)),
@@ -66,7 +66,7 @@ def test_empty_master_ignores_raft_until_all_peers_report_their_terms(directory:
 
 
 def test_joining_master_rejects_entries_from_a_stale_leader(directory: Path) -> None:
-    node, membership = newcomer(directory)
+    node, membership = joining_master(directory)
     node.get("b", JoinReply(5, membership.round, PeerStatus.LEADER, 5))
     node.get("c", JoinReply(6, membership.round, PeerStatus.MEMBER, 5))
     assert node.journal.term == 6
@@ -79,7 +79,7 @@ def test_joining_master_rejects_entries_from_a_stale_leader(directory: Path) -> 
 
 
 def test_joining_master_does_not_vote_before_catching_up(directory: Path) -> None:
-    node, membership = newcomer(directory)
+    node, membership = joining_master(directory)
     node.get("b", JoinReply(5, membership.round, PeerStatus.LEADER, 4))
     node.get("c", JoinReply(5, membership.round, PeerStatus.MEMBER, 2))
     for message in (RequestVote(6, 9, 9, True), PreVote(6, 1, 7, 9, 9), TakeOver(5)):
