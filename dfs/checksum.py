@@ -167,7 +167,7 @@ class KnownEdges:
     """A cache of each block's prefix CRCs at 4 KiB steps, recorded when the whole block was read and verified.
 
     With it, a server can serve a 4 KiB-aligned range without reading the rest of the block. The cached edges are
-    correct, so the client still detects corruption in the range. From the first `note` on, it uses 64 bytes per block.
+    correct, so the client still detects corruption in the range. Once in use, it takes 64 bytes per block.
     """
 
     def __init__(self, size: int, checksums: Buffer) -> None:
@@ -175,7 +175,7 @@ class KnownEdges:
         self._checksums = checksums
         self._known = array("I")  # _STEPS values per block: a valid flag, then the prefix CRCs
 
-    def note(self, start: int, blocks: memoryview) -> None:
+    def record(self, start: int, blocks: memoryview) -> None:
         """Record the prefix CRCs of whole blocks that begin at `start`, skipping blocks that fail their checksum."""
         if not self._known:
             self._known = array("I", bytes(len(self._checksums) * _STEPS))
@@ -190,7 +190,7 @@ class KnownEdges:
                 self._known[index * _STEPS : index * _STEPS + len(found)] = array("I", found)
 
     def of(self, offset: int, length: int) -> bytes | None:
-        """Return the edges of a range, or None if they are not cached or the range spans several blocks."""
+        """Return the CRCs of the block's bytes before and after a range; None if uncached or it spans blocks."""
         index, skip = divmod(offset, BLOCK_SIZE)
         stop, size = skip + length, min(BLOCK_SIZE, self._size - offset + skip)
         if skip % _STEP or (stop % _STEP and stop != size) or stop > size or not self._known:

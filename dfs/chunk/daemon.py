@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Final
 
 from dfs.chunk.disk import CachedSpaceProbe
-from dfs.chunk.disk_watch import DiskWatch
+from dfs.chunk.disk_watch import DiskMonitor
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerCard
 from dfs.chunk.replicator import COPY_WORKERS, Replicator
 from dfs.chunk.scrubber import PositionFiles, Scrubber
@@ -104,7 +104,7 @@ def serve(
         stack.callback(service.close)
         orders = DeletionOrders(store)
         replicator = Replicator(store, key, server.address, is_serving_clients=service.meter.is_serving_clients)
-        watch = DiskWatch(store.data_disks, on_return=request_restart)
+        watch = DiskMonitor(store.data_disks, on_return=request_restart)
         scrubber = Scrubber(
             store,
             PositionFiles(lambda: [disk.path for disk in store.data_disks if disk.is_usable()]),
@@ -150,7 +150,7 @@ def serve(
             serve_forever(listener, key, service.handle, ServeLimits(drain_s=DRAIN_S), stop)
         finally:
             stop.set()
-            heartbeats.hurry()
+            heartbeats.wake()
             orders.wake()
             leader.close()
             replicator.close()

@@ -299,7 +299,7 @@ class Disk:
             return read_open_footer(fd, handle)
 
     def quarantine(self, path: Path, reason: str) -> None:
-        """Move a corrupt file to the quarantine. If that fails, `handle_error` handles the error."""
+        """Move a corrupt file to the quarantine directory. Pass any error to `handle_error`."""
         if (
             self._stat_identity() != self._identity
         ):  # creating quarantine/ on the bare mount point would block the next startup

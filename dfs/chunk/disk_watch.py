@@ -1,4 +1,4 @@
-"""Disk health monitoring: measures the latency of a small fsynced write and cleans up the quarantines.
+"""Disk health monitoring: measures the latency of a small fsynced write, and removes old quarantined files.
 
 The probe is a real write in `tmp/`, so it also detects an idle disk that broke or was remounted read-only. The leader
 decides whether a disk is slow by comparing servers. The monitor also detects that a missing disk has been mounted; the
@@ -28,7 +28,7 @@ CLEANUP_EVERY = 720  # probe rounds between quarantine cleanups (one hour)
 log = get_logger(__name__)
 
 
-class DiskWatch:
+class DiskMonitor:
     """Probes all disks in turn. `run` is the thread's main loop; `run_once` performs one round."""
 
     def __init__(
@@ -46,7 +46,7 @@ class DiskWatch:
         self._waits_s: dict[Disk, deque[float]] = {disk: deque(maxlen=PROBES_KEPT) for disk in disks}
         self._running: tuple[Disk, float] | None = None  # the disk being probed and the start time
         self._refusals: dict[Disk, str] = {}  # the last logged reason for rejecting a returned disk
-        self._rounds = 0
+        self._batches = 0
 
     def wait_ms(self) -> int:
         """Return the probe latency of the slowest healthy disk. A hung probe counts with its elapsed time."""
@@ -63,7 +63,7 @@ class DiskWatch:
         return round(slowest_s * 1000)
 
     def run_once(self) -> None:
-        """Probe each healthy disk once, and periodically clean up the quarantines."""
+        """Probe each healthy disk once, and periodically remove old quarantined files."""
         for disk, waits_s in self._waits_s.items():
             if disk.has_failed:
                 self._check_remounted(disk)
@@ -80,10 +80,10 @@ class DiskWatch:
             finally:
                 self._running = None
             waits_s.append(self._clock.monotonic() - began_s)
-        if self._rounds % CLEANUP_EVERY == 0:
+        if self._batches % CLEANUP_EVERY == 0:
             for disk in self._waits_s:
                 disk.clean_quarantine()
-        self._rounds += 1
+        self._batches += 1
 
     def _check_remounted(self, disk: Disk) -> None:
         """Track whether a failed disk is unmounted, and call `on_return` once it is mounted again."""

@@ -66,10 +66,10 @@ class Heartbeats:
         self._wake_early = threading.Event()
         self._report_id = 0
         self._refusals = 0
-        self.replicator.queue.when_low(self.hurry)
+        self.replicator.queue.when_low(self.wake)
 
     def run(self, stop: threading.Event) -> None:
-        """Send heartbeats until `stop` is set. The caller that sets `stop` must also call `hurry`.
+        """Send heartbeats until `stop` is set. The caller that sets `stop` must also call `wake`.
 
         Heartbeats are sent early while no leader is known or the copy queue is running low.
         """
@@ -83,7 +83,7 @@ class Heartbeats:
                 pause_s = self.interval_s
             pause_s = max(0.0, pause_s - (self.clock.monotonic() - begun_s))
 
-    def hurry(self) -> None:
+    def wake(self) -> None:
         """Request an early heartbeat, because copies have finished and the leader may have more to assign."""
         self._wake_early.set()
 

@@ -236,7 +236,7 @@ def _common_server_id(directories: Sequence[DataDirectory], cluster: str) -> Ser
 
 
 def _refuse_copy(found: DataDirectory) -> None:
-    """Raise `ConfigError` for a copy without the `moved-here` marker: its original may return with newer chunks."""
+    """Raise `ConfigError` for a copied directory without a `moved-here` file: the original may have newer chunks."""
     if found.identity is None or not found.lock or found.lock in found.identity.locks or not found.identity.locks:
         return
     if not found.is_declared_moved:
@@ -311,7 +311,7 @@ def _write_identity(found: DataDirectory, identity: Identity) -> None:
 
 
 def _mark_tails(path: Path) -> None:
-    """Mark the open tails in a directory as copies, because that cannot be detected later."""
+    """Flag the open tails of a copied data directory, because their originals may have more records."""
     for tail in (path / TAIL_FOLDER).glob(f"*{TAIL_SUFFIX}"):
         tail.with_suffix(COPY_SUFFIX).touch(mode=0o600)
 

@@ -202,7 +202,7 @@ def _read_range(opened: ReplicaReader, offset: int, length: int) -> tuple[memory
         return memoryview(read_bytes(opened, offset, length)), checksums, edges
     blocks, skip = memoryview(read_bytes(opened, start, end - start)), offset - start
     if known is not None and len(blocks) == BLOCK_SIZE:
-        known.note(start, blocks)
+        known.record(start, blocks)
         edges = known.of(offset, length)
     return blocks[skip : skip + length], checksums, edges or edges_of(blocks, skip, length)
 

@@ -24,7 +24,7 @@ from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.auth import ClusterKey
 from dfs.net.blocking import Channel, expect
-from dfs.net.parts import COPY_GAVE_WAY, CopyFailure, CopyReplica
+from dfs.net.parts import COPY_PREEMPTED, CopyFailure, CopyReplica
 
 PIECE_SIZE = 1024 * 1024  # bytes per read request
 IN_FLIGHT_MAX = 4  # pipelined read requests per copy, so that the source never waits for the next one
@@ -375,7 +375,7 @@ class CopyQueue:
             return False
         evicted = ordinary[-1].order
         del self._waiting[evicted.handle]
-        self._fail(evicted.handle, COPY_GAVE_WAY, "preempted by an urgent copy; retry later")
+        self._fail(evicted.handle, COPY_PREEMPTED, "preempted by an urgent copy; retry later")
         return True
 
     def cancel(self, handles: Iterable[ChunkHandle]) -> None:

@@ -293,11 +293,12 @@ class CopyReplica(Part, frozen=True, array_like=True):
     is_urgent: bool = False  # only one live replica is left: copy it first, without a rate limit
 
 
-COPY_GAVE_WAY = "gave_way"  # the order was preempted by an urgent one; this is not a failure or an error code
+COPY_PREEMPTED = "gave_way"  # the order was preempted by an urgent one; this is not a failure or an error code
+COPY_GAVE_WAY = COPY_PREEMPTED  # deprecated name
 
 
 class CopyFailure(Part, frozen=True, array_like=True):
-    """A copy order that did not complete. `code` is an error code or COPY_GAVE_WAY."""
+    """A copy order that did not complete. `code` is an error code or COPY_PREEMPTED."""
 
     handle: ChunkHandle
     code: str

@@ -149,7 +149,7 @@ def test_cached_edges_match_computed_edges(size: int, where: float, steps: int) 
     length = min(steps * 4096, size - offset)
     assert known.of(offset, length) is None, "nothing was read yet"
     start, end = covering(offset, length, size)
-    known.note(start, data[start:end])
+    known.record(start, data[start:end])
     is_one_block = end - start <= BLOCK_SIZE
     assert known.of(offset, length) == (cut(bytes(data), offset, length)[1] if is_one_block else None)
 
@@ -159,7 +159,7 @@ def test_edges_of_a_corrupt_block_are_not_cached() -> None:
     damaged = bytearray(data)
     damaged[5000] ^= 1
     known = KnownEdges(len(data), block_checksums(data))
-    known.note(0, memoryview(damaged))
+    known.record(0, memoryview(damaged))
     assert known.of(8192, 4096) is None
     assert known.of(BLOCK_SIZE, 4096) is not None
     assert known.of(BLOCK_SIZE + 1, 4096) is None, "the range is not 4 KiB-aligned"

@@ -1,10 +1,10 @@
 """The on-disk format of an open tail, and its crash recovery (docs/internals/record-append.md).
 
 Record data starts at offset 0, as in a sealed replica, so a tail can be sealed in place by truncating it. Records are
-committed in batches called rounds. The journal of rounds starts at JOURNAL_START, after a hole, and one fsync covers
+committed in batches. The journal of batches starts at JOURNAL_START, after a hole, and one fsync covers
 both data and journal. A journal frame consists of the 16-byte chunk handle, the size of the head, 0, a CRC32C of the
 sizes and the head, and the head (msgpack). The first head is a `TailStart`, and each later one is a `Round`. In format
-1, which is still readable, the whole file is the journal and the data of each round follows its head.
+1, which is still readable, the whole file is the journal and the data of each batch follows its head.
 
 A separate seal file records the final length and CRC. It is made durable before the tail is truncated; from then on the
 length is fixed and the journal is not needed.
@@ -28,7 +28,7 @@ from dfs.checksum import BLOCK_SIZE, Buffer, combine, crc32c
 from dfs.chunk.descriptors import opened_fd
 from dfs.chunk.identity import TAIL_SUFFIX, sync_directory
 from dfs.chunk.layout import CHUNK_SIZE_MAX, FOOTER_SIZE_MAX
-from dfs.chunk.tails.order import Ledger
+from dfs.chunk.tails.order import Sequencer
 from dfs.chunk.writeback import rewrite_pages, start_writeback
 from dfs.errors import ChunkCorrupt, DfsError, TailClosed, VersionMismatch
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
@@ -37,7 +37,7 @@ from dfs.system.file_handle import write_at
 
 FORMAT_VERSION = 2
 JOURNAL_START = CHUNK_SIZE_MAX + -(-FOOTER_SIZE_MAX // BLOCK_SIZE) * BLOCK_SIZE  # past the largest sealed replica
-WRITEBACK_SIZE = 256 * 1024  # for rounds of at least this size, start writeback before the fsync
+WRITEBACK_SIZE = 256 * 1024  # for batches of at least this size, start writeback before the fsync
 READ_SIZE = 16 * BLOCK_SIZE  # bytes per read when computing block checksums
 
 _SIZES = struct.Struct("<III")  # head size, data size, CRC32C of both and the head
@@ -54,9 +54,9 @@ class TailStart(msgspec.Struct, frozen=True, array_like=True):
     appenders: tuple[AppenderState, ...]
     format: int = 1
 
-    def ledger(self) -> Ledger:
-        """Return the ledger as it was before the first record."""
-        return Ledger(self.base, self.size_max, self.record_size_max, self.appenders)
+    def sequencer(self) -> Sequencer:
+        """Return the offset and deduplication state from before the tail's first record."""
+        return Sequencer(self.base, self.size_max, self.record_size_max, self.appenders)
 
 
 class Round(msgspec.Struct, frozen=True, array_like=True):
@@ -80,7 +80,7 @@ class TailContent:
     """The parsed content of a tail file."""
 
     start: TailStart
-    rounds: list[tuple[Round, int]] = field(default_factory=list)  # each with the file offset of its data
+    batches: list[tuple[Round, int]] = field(default_factory=list)  # each with the file offset of its data
     length: int = 0  # bytes of records
     end: int = 0  # end of the last complete frame, relative to the journal
 
@@ -106,7 +106,7 @@ def check_records(groups: Iterable[RecordGroup], data: Buffer) -> None:
 
 
 class TailFile:
-    """A tail file created by this process, open for appending and reading. Only one round may run at a time."""
+    """A tail file created by this process, open for appending and reading. Only one batch may run at a time."""
 
     def __init__(self, path: Path, handle: ChunkHandle, fd: int, end: int) -> None:
         self.path = path
@@ -135,7 +135,7 @@ class TailFile:
         return cls(path, handle, fd, JOURNAL_START + len(frame))
 
     def stage(self, data: Buffer) -> None:
-        """Write the data of the next round, which stays uncommitted until `append`.
+        """Write the data of the next batch, which stays uncommitted until `append`.
 
         Raise `OSError`, or `TailClosed` after `end_writing`.
         """
@@ -146,7 +146,7 @@ class TailFile:
             start_writeback(self._fd, self.length, len(data))
 
     def append(self, item: Round) -> None:
-        """Commit a round whose data is staged. Raise like `stage`; after an error, the caller must not append again."""
+        """Commit a batch whose data is staged. Raise like `stage`; after an error, the caller must not append again."""
         frame = encode_round(self.handle, item)
         with self._writing:
             self._check_open()
@@ -154,7 +154,7 @@ class TailFile:
                 write_at(self._fd, frame, self.end)
                 os.fdatasync(self._fd)
             except OSError:
-                os.ftruncate(self._fd, self.end)  # otherwise recovery would accept the round; this call can fail too
+                os.ftruncate(self._fd, self.end)  # otherwise recovery would accept the batch; this call can fail too
                 raise
         for length, crc in item.records():
             self.length += length
@@ -206,46 +206,46 @@ class TailLog:
     def make_durable(self) -> None:
         """Make the file durable even if its writer crashed or its last fsync failed. May raise `OSError`.
 
-        Only the journal and the last round's data are rewritten, because no frame is written until the previous round
+        Only the journal and the last batch's data are rewritten, because no frame is written until the previous batch
         is fsynced. The caller must ensure that the file is not sealed concurrently.
         """
         journal = JOURNAL_START if self.path.suffix == TAIL_SUFFIX else 0
         with opened_fd(self.path, os.O_RDWR | os.O_NOFOLLOW) as fd:
             rewrite_pages(fd, journal, journal + self._content.end)
-            for item, position in self._content.rounds[-1:]:
+            for item, position in self._content.batches[-1:]:
                 rewrite_pages(fd, position, position + item.size)
             os.fdatasync(fd)
 
-    def ledger(self, length: int) -> Ledger:
-        """Replay the rounds in the first `length` bytes and return the resulting ledger."""
-        ledger = self._content.start.ledger()
-        for item, _ in self._rounds(length):
+    def sequencer(self, length: int) -> Sequencer:
+        """Replay the batches in the first `length` bytes and return the resulting offset and deduplication state."""
+        sequencer = self._content.start.sequencer()
+        for item, _ in self._batches(length):
             for group in item.groups:
-                if ledger.admit(group).fresh != group:
+                if sequencer.admit(group).fresh != group:
                     raise ChunkCorrupt(f"the journal of tail {id_text(self._handle)} contains a duplicate record")
-        return ledger
+        return sequencer
 
     def record_count(self, length: int) -> int:
-        return sum(len(group.lengths) for item, _ in self._rounds(length) for group in item.groups)
+        return sum(len(group.lengths) for item, _ in self._batches(length) for group in item.groups)
 
     def crc(self, length: int) -> int:
         """Return the CRC32C of the first `length` bytes by combining the record CRCs (a few microseconds each)."""
         crc = 0
-        for item, _ in self._rounds(length):
+        for item, _ in self._batches(length):
             for size, record_crc in item.records():
                 crc = combine(crc, record_crc, size)
         return crc
 
     def content(self, length: int) -> bytes:
         """Return the first `length` bytes of the chunk."""
-        rounds = self._rounds(length)
+        batches = self._batches(length)
         with self.path.open("rb", buffering=0) as file:
-            return b"".join(_read_all(file.fileno(), position, item.size) for item, position in rounds)
+            return b"".join(_read_all(file.fileno(), position, item.size) for item, position in batches)
 
-    def _rounds(self, length: int) -> list[tuple[Round, int]]:
-        taken = [(item, position) for item, position in self._content.rounds if item.offset + item.size <= length]
+    def _batches(self, length: int) -> list[tuple[Round, int]]:
+        taken = [(item, position) for item, position in self._content.batches if item.offset + item.size <= length]
         if sum(item.size for item, _ in taken) != length:
-            raise ChunkCorrupt(f"tail {id_text(self._handle)} has no round that ends at {length}")
+            raise ChunkCorrupt(f"tail {id_text(self._handle)} has no batch that ends at {length}")
         return taken
 
 
@@ -287,10 +287,10 @@ def decode_head(decoder: msgspec.msgpack.Decoder[HeadT], head: bytes, handle: Ch
 
 
 def parse_tail(fd: int, handle: ChunkHandle, *, is_inline: bool = False, is_checked: bool = False) -> TailContent:
-    """Parse the rounds up to the first incomplete or corrupt one, which must be a torn final write.
+    """Parse the batches up to the first incomplete or corrupt one, which must be a torn final write.
 
     `is_inline` selects format 1, and `is_checked` skips verifying the data. Raise `ChunkCorrupt` if the first frame is
-    missing or an intact frame follows a corrupt round, and `VersionMismatch` for a newer format.
+    missing or an intact frame follows a corrupt batch, and `VersionMismatch` for a newer format.
     """
     start = 0 if is_inline else JOURNAL_START
     journal = _read_all(fd, start, max(0, os.fstat(fd).st_size - start))
@@ -304,23 +304,23 @@ def parse_tail(fd: int, handle: ChunkHandle, *, is_inline: bool = False, is_chec
             f"tail {id_text(handle)} has format {content.start.format}, this chunk server reads formats 1 and "
             f"{FORMAT_VERSION}; upgrade it"
         )
-    while (taken := _next_round(fd, journal, content, handle, is_checked)) is not None:
+    while (taken := _next_batch(fd, journal, content, handle, is_checked)) is not None:
         item, position, end = taken
-        content.rounds.append((item, position))
+        content.batches.append((item, position))
         content.length += item.size
         content.end = end
     if _has_frame(journal, content.end + 1, handle):
         raise ChunkCorrupt(
-            f"tail {id_text(handle)} is corrupt at byte {content.end} of its journal: intact rounds follow, so this "
+            f"tail {id_text(handle)} is corrupt at byte {content.end} of its journal: intact batches follow, so this "
             "is not a torn write"
         )
     return content
 
 
-def _next_round(
+def _next_batch(
     fd: int, journal: bytes, content: TailContent, handle: ChunkHandle, is_checked: bool
 ) -> tuple[Round, int, int] | None:
-    """Return the next valid round, the file offset of its data and its end in the journal, or None."""
+    """Return the next valid batch, the file offset of its data and its end in the journal, or None."""
     found = _next_frame(journal, content.end, handle)
     if found is None:
         return None

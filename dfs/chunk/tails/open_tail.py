@@ -1,6 +1,6 @@
 """Chain replication and fencing for one open tail (docs/internals/record-append.md).
 
-The head of the chain orders appends into batches called rounds, and each server stores and forwards them. Nothing is
+The head of the chain orders appends into batches, and each server stores and forwards them. Nothing is
 acknowledged after a fence. Any failure closes the tail permanently; no step is retried.
 """
 
@@ -15,36 +15,36 @@ from typing import Protocol
 
 from dfs.checksum import Buffer
 from dfs.chunk.tails.log import Round, TailFile
-from dfs.chunk.tails.order import Admission, Ledger
+from dfs.chunk.tails.order import Admission, Sequencer
 from dfs.clock import Deadline
 from dfs.errors import DfsError, DiskFailed, InvalidArgument, StaleReplica, TailClosed
 from dfs.ids import id_text
 from dfs.net.messages import AppendRecords, AppendRecordsReply, ReplicateRecords
 from dfs.net.parts import RecordGroup
 
-ROUND_SIZE_MAX = 16 * 1024 * 1024  # bytes per round, unless it consists of a single group
-ROUND_GROUPS_MAX = 256  # groups in one round
-ROUND_TIMEOUT_S = 5.0  # timeout for the downstream servers to receive and fsync a round
+BATCH_SIZE_MAX = 16 * 1024 * 1024  # bytes per batch, unless it consists of a single group
+BATCH_GROUPS_MAX = 256  # groups in one batch
+BATCH_TIMEOUT_S = 5.0  # timeout for the downstream servers to receive and fsync a batch
 
 
-class Receipt(Protocol):
-    """The pending acknowledgement of a round that was forwarded down the chain."""
+class PendingAck(Protocol):
+    """The pending acknowledgement of a batch that was forwarded down the chain."""
 
     def wait(self) -> None:
-        """Wait until all downstream servers have the round on disk. An error's `failed` detail names the server."""
+        """Wait until all downstream servers have the batch on disk. An error's `failed` detail names the server."""
 
     def abandon(self) -> None:
         """Stop waiting for the acknowledgement. A no-op after `wait`."""
 
 
-Forward = Callable[[ReplicateRecords, Buffer, Deadline], Receipt]  # sends a round to the next server
+Forward = Callable[[ReplicateRecords, Buffer, Deadline], PendingAck]  # sends a batch to the next server
 ErrorHandler = Callable[[OSError, str], DfsError]  # translates an OSError and updates the disk's health
 CheckSpace = Callable[[int], None]  # raises if the disk lacks this many bytes above its reserve
 
 
 @dataclass(slots=True)
-class _Job:
-    """An append request waiting for its round."""
+class _PendingAppend:
+    """An append request that waits to be written with the next batch of records."""
 
     request: AppendRecords
     data: Buffer
@@ -57,7 +57,7 @@ class OpenTail:
     def __init__(
         self,
         file: TailFile,
-        ledger: Ledger,
+        sequencer: Sequencer,
         forward: Forward | None,
         handle_error: ErrorHandler = lambda error, operation: DiskFailed(
             f"{operation} failed: {error.strerror or error}"
@@ -66,18 +66,18 @@ class OpenTail:
         is_head: bool = True,
         check_space: CheckSpace = lambda _: None,
     ) -> None:
-        """`forward` sends a round downstream and is None on the last server. The master assigns `is_head`."""
+        """`forward` sends a batch downstream and is None on the last server. The master assigns `is_head`."""
         self.handle = file.handle
         self.file = file
         self.durable = 0  # bytes on this server's disk
-        self._ledger = ledger  # used only on the head of the chain
+        self._sequencer = sequencer  # used only on the head of the chain
         self._forward = forward
         self._handle_error = handle_error
         self._check_space = check_space
         self._is_head = is_head
         self._changed = threading.Condition()
-        self._writing = threading.Lock()  # serializes the rounds received from upstream
-        self._queue: list[_Job] = []
+        self._writing = threading.Lock()  # serializes the batches received from upstream
+        self._queue: list[_PendingAppend] = []
         self._is_running = False
         self._committed = 0  # bytes durable on the whole chain; maintained only on the head
         self._is_fenced = False
@@ -87,8 +87,8 @@ class OpenTail:
     # --- the head ---------------------------------------------------------------------------------------
 
     def append(self, request: AppendRecords, data: Buffer) -> AppendRecordsReply:
-        """Append records and wait until the whole chain has them on disk; raise like `Ledger.admit`."""
-        job = _Job(request, data)
+        """Append records and wait until the whole chain has them on disk; raise like `Sequencer.admit`."""
+        job = _PendingAppend(request, data)
         self._check_role(is_head=True)
         with self._changed:
             self._queue.append(job)
@@ -103,9 +103,9 @@ class OpenTail:
                 self._is_running = True
                 jobs = self._take_jobs()
             try:
-                self._run_round(jobs)
+                self._run_batch(jobs)
             except BaseException:  # admitted records may be missing from the file, so nothing may follow them
-                self._fail("a round ended without a result; this is a bug in dfs", "")
+                self._fail("a batch ended without a result; this is a bug in dfs", "")
                 raise
             finally:
                 with self._changed:
@@ -114,26 +114,26 @@ class OpenTail:
                         unanswered.answer = unanswered.answer or self._closed()
                     self._changed.notify_all()
 
-    def _take_jobs(self) -> list[_Job]:
+    def _take_jobs(self) -> list[_PendingAppend]:
         size, count = 0, 0
-        for job in self._queue[:ROUND_GROUPS_MAX]:
+        for job in self._queue[:BATCH_GROUPS_MAX]:
             size += len(job.data)
-            if count and size > ROUND_SIZE_MAX:
+            if count and size > BATCH_SIZE_MAX:
                 break
             count += 1
         taken, self._queue = self._queue[:count], self._queue[count:]
         return taken
 
-    def _run_round(self, jobs: list[_Job]) -> None:
+    def _run_batch(self, jobs: list[_PendingAppend]) -> None:
         """Order, store and replicate the new records in these requests, and set the result of each."""
         with self._changed:
             if self._is_fenced:
                 return
-            offset = self._ledger.length
+            offset = self._sequencer.length
             admitted = [(job, admission) for job in jobs if (admission := self._admit(job)) is not None]
         groups = tuple(admission.fresh for _, admission in admitted if admission.fresh is not None)
         if groups:
-            pieces = [_fresh_data(job.data, job.request.group, admission) for job, admission in admitted]
+            pieces = [_recent_data(job.data, job.request.group, admission) for job, admission in admitted]
             data = pieces[0] if len(pieces) == 1 else b"".join(pieces)
             message = ReplicateRecords(self.handle, jobs[0].request.token, offset, groups)
             if not self._store(message, data, is_head=True):
@@ -141,9 +141,9 @@ class OpenTail:
         for job, admission in admitted:
             job.answer = AppendRecordsReply(admission.offsets, admission.last_sequence)
 
-    def _admit(self, job: _Job) -> Admission | None:
+    def _admit(self, job: _PendingAppend) -> Admission | None:
         try:
-            return self._ledger.admit(job.request.group)
+            return self._sequencer.admit(job.request.group)
         except DfsError as error:
             job.answer = error.with_traceback(None)  # the traceback would keep the job's data in a reference cycle
             return None
@@ -151,11 +151,11 @@ class OpenTail:
     # --- every server -------------------------------------------------------------------------------------
 
     def replicate(self, message: ReplicateRecords, data: Buffer) -> int:
-        """Store a round from upstream, and return the tail's length once it is durable here and downstream."""
+        """Store a batch from upstream, and return the tail's length once it is durable here and downstream."""
         self._check_role(is_head=False)
         with self._writing:
             if message.offset != self.file.length:
-                self._fail(f"received a round at offset {message.offset}, but the tail ends at {self.file.length}", "")
+                self._fail(f"received a batch at offset {message.offset}, but the tail ends at {self.file.length}", "")
             if not self._store(message, data, is_head=False):
                 raise self._closed()
             return self.file.length
@@ -167,29 +167,29 @@ class OpenTail:
             raise InvalidArgument(f"this server is {role} of the chain of tail {id_text(self.handle)}")
 
     def _store(self, message: ReplicateRecords, data: Buffer, *, is_head: bool) -> bool:
-        """Write a round locally and downstream, and return whether it succeeded. A failure closes the tail."""
+        """Write a batch locally and downstream, and return whether it succeeded. A failure closes the tail."""
         if self._is_over():
             return False
-        receipt = None
+        pending_ack = None
         try:
             self._check_space(len(data))
             if self._forward is not None:  # forward first: the last server in the chain is on the critical path
-                receipt = self._forward(message, data, Deadline.after(ROUND_TIMEOUT_S))
+                pending_ack = self._forward(message, data, Deadline.after(BATCH_TIMEOUT_S))
             with self._translate_errors():
                 self.file.stage(data)
                 self.file.append(Round(message.offset, message.groups))
             with self._changed:
                 if self._is_over():
-                    return False  # the fence reported a shorter length, so this round must never be acknowledged
+                    return False  # the fence reported a shorter length, so this batch must never be acknowledged
                 self.durable = self.file.length
-            if receipt is not None:
-                receipt.wait()
+            if pending_ack is not None:
+                pending_ack.wait()
         except DfsError as error:
             self._fail(error.message, error.details.get("failed") or error.details.get("address", ""))
             return False
         finally:
-            if receipt is not None:
-                receipt.abandon()
+            if pending_ack is not None:
+                pending_ack.abandon()
         if is_head:
             with self._changed:
                 self._committed = self.durable
@@ -219,7 +219,7 @@ class OpenTail:
         return TailClosed(text, failed=self._failed) if self._failed else TailClosed(text)
 
     def fence(self) -> int:
-        """Stop acknowledging rounds, and return the number of bytes that are durable on this server."""
+        """Stop acknowledging batches, and return the number of bytes that are durable on this server."""
         with self._changed:
             self._is_fenced = True
             self._changed.notify_all()
@@ -249,7 +249,7 @@ class OpenTail:
             return self._committed
 
 
-def _fresh_data(data: Buffer, group: RecordGroup, admission: Admission) -> Buffer:
+def _recent_data(data: Buffer, group: RecordGroup, admission: Admission) -> Buffer:
     if admission.fresh is None:
         return b""
     return data[sum(group.lengths[: admission.skipped]) :] if admission.skipped else data

@@ -40,11 +40,11 @@ class Admission:
     fresh: RecordGroup | None
 
 
-class Ledger:
+class Sequencer:
     """Assigns record offsets and holds the deduplication table of one tail.
 
     Only `admit` modifies the state, and it changes nothing if it raises. Admitted records are not yet durable, but no
-    rollback is needed, because a tail is never used again after a failed round.
+    rollback is needed, because a tail is never used again after a failed batch.
     """
 
     def __init__(self, base: int, size_max: int, record_size_max: int, appenders: Iterable[AppenderState] = ()) -> None:

@@ -38,7 +38,7 @@ from dfs.chunk.tails.log import (
     seal_path,
     write_seal,
 )
-from dfs.chunk.tails.open_tail import ROUND_SIZE_MAX, Forward, OpenTail, check_read
+from dfs.chunk.tails.open_tail import BATCH_SIZE_MAX, Forward, OpenTail, check_read
 from dfs.clock import Deadline
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
@@ -53,7 +53,7 @@ PAYLOAD_TIMEOUT_S = 30.0  # timeout for receiving the records after the message 
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a reply
 CREATE_TIMEOUT_S = 5.0  # timeout for the downstream servers to create their tails
 TAIL_PAYLOAD_MAX = CHUNK_SIZE_MAX // m.RECORDS_PER_CHUNK_MIN  # bytes per message: the largest possible record
-assert TAIL_PAYLOAD_MAX >= ROUND_SIZE_MAX
+assert TAIL_PAYLOAD_MAX >= BATCH_SIZE_MAX
 COMBINED_RECORDS_MAX = 4096  # up to this many records, combining their CRCs is faster than rereading the data
 LARGE_RECORD_SIZE = 64 * 1024  # average record size from which records are received and verified one by one
 BUFFERS_KEPT = 8  # pooled receive buffers of GROUP_SIZE_MAX bytes; more are allocated on demand
@@ -100,7 +100,7 @@ class TailService:
             raise errors.ProtocolError(f"{type(message).__name__} has an invalid payload size of {size} bytes")
         payload: bytes | None = None
         try:
-            # Replicated rounds bypass the budget: two servers waiting for each other's memory would deadlock.
+            # Replicated batches bypass the budget: two servers waiting for each other's memory would deadlock.
             with self._budget.reserved(size if isinstance(message, m.AppendRecords) else 0):
                 data = self._buffers.take(size)
                 receive_records(channel, groups, data)
@@ -191,7 +191,9 @@ class TailService:
             partial(self._directories.handle_error, path),
             self._directories.disk_of(path).check_space,
         )
-        tail = OpenTail(file, start.ledger(), forward, handle_error, is_head=request.is_head, check_space=check_space)
+        tail = OpenTail(
+            file, start.sequencer(), forward, handle_error, is_head=request.is_head, check_space=check_space
+        )
         with self._lock:
             self._open[request.handle] = tail
         log.info("tail_made", handle=request.handle, servers=len(below) + 1)
@@ -212,9 +214,9 @@ class TailService:
         return reply.servers
 
     def _forward_to(self, address: str) -> Forward:
-        """Return a function that sends a round to the next server in the chain."""
+        """Return a function that sends a batch to the next server in the chain."""
 
-        def forward(message: m.ReplicateRecords, data: Buffer, deadline: Deadline) -> _Sent:
+        def forward(message: m.ReplicateRecords, data: Buffer, deadline: Deadline) -> _ForwardedBatch:
             with _attribute_failure(address):
                 channel = self._peers.take(address, deadline)
                 try:
@@ -222,7 +224,7 @@ class TailService:
                 except BaseException:
                     channel.close()
                     raise
-            return _Sent(self._peers, channel, message.offset + len(data), deadline)
+            return _ForwardedBatch(self._peers, channel, message.offset + len(data), deadline)
 
         return forward
 
@@ -331,8 +333,8 @@ class TailService:
                     raise errors.ChunkCorrupt(
                         f"tail {id_text(handle)} is corrupt: its records do not match their checksums"
                     )
-                ledger = content.ledger(length)
-                seal = Seal(length, crc, ledger.changed(), ledger.closed())
+                sequencer = content.sequencer(length)
+                seal = Seal(length, crc, sequencer.changed(), sequencer.closed())
             assert seal is not None, "the seal was either read or created above"
             if replica is None:
                 if combine_blocks(checksums, length) != seal.crc:
@@ -446,8 +448,8 @@ def receive_records(channel: Channel, groups: Sequence[RecordGroup], view: memor
         raise errors.ChunkCorrupt("a record does not match its checksum on arrival; send it again")
 
 
-class _Sent:
-    """A round that was sent to the next server (implements dfs.chunk.tails.open_tail.Receipt)."""
+class _ForwardedBatch:
+    """A batch that was sent to the next server (implements dfs.chunk.tails.open_tail.PendingAck)."""
 
     def __init__(self, peers: PeerConnections, channel: Channel, length: int, deadline: Deadline) -> None:
         self._peers, self._channel, self._length, self._deadline = peers, channel, length, deadline
@@ -459,7 +461,7 @@ class _Sent:
             reply = expect(self._channel.receive(self._deadline).message, m.ReplicateRecordsReply)
             if reply.length != self._length:
                 raise errors.ProtocolError(
-                    f"{address} holds {reply.length} bytes after a round that ends at {self._length}"
+                    f"{address} holds {reply.length} bytes after a batch that ends at {self._length}"
                 )
         self._is_finished = True
         self._peers.give(self._channel)

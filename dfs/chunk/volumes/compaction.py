@@ -32,7 +32,7 @@ class Compactor:
     """Compacts the volumes of all disks of a store, one at a time."""
 
     def __init__(self, volume_sets: Sequence[VolumeSet], on_corrupt: OnCorrupt) -> None:
-        """`on_damaged(handle, reason, is_meant)` must remove a corrupt replica from its volume.
+        """`on_corrupt(handle, reason, is_same_replica)` must remove a corrupt replica from its volume.
 
         It must call `is_same_replica` under a lock that prevents the replica from being replaced.
         """

@@ -124,7 +124,7 @@ class AppendRecordsReply(Message, frozen=True, array_like=True):
 
 @message(0x0414)
 class ReplicateRecords(Message, frozen=True, array_like=True):
-    """Forward the next round (batch of records) of a tail down the chain. The payload is the records' data."""
+    """Forward the next batch of records of a tail down the chain. The payload is the records' data."""
 
     handle: ChunkHandle
     token: bytes  # APPEND

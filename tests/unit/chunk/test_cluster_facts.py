@@ -16,7 +16,7 @@ from tests.support.doubles.memory_store import MemoryStore
 KEY = ClusterKey.from_secret(b"0" * 64, "test")
 HANDLE = ChunkHandle(bytes(range(16)))
 NOW_MS = 1_800_000_000_000  # the masters' time
-LIFE_MS = 60_000
+TOKEN_TTL_MS = 60_000
 DAY_S = 86400.0
 
 
@@ -54,19 +54,19 @@ class Server:
 def test_tokens_expire_by_cluster_time(off_s: float) -> None:
     server = Server(off_s)
     server.update(NOW_MS)
-    assert not server.is_expired(NOW_MS + LIFE_MS)
+    assert not server.is_expired(NOW_MS + TOKEN_TTL_MS)
     assert server.is_expired(NOW_MS)
-    server.clock.advance(LIFE_MS / 1000)
-    assert server.is_expired(NOW_MS + LIFE_MS)
+    server.clock.advance(TOKEN_TTL_MS / 1000)
+    assert server.is_expired(NOW_MS + TOKEN_TTL_MS)
     server.clock.step_wall(-2 * off_s)
-    assert server.is_expired(NOW_MS + LIFE_MS)
-    assert not server.is_expired(NOW_MS + LIFE_MS + 1000)
+    assert server.is_expired(NOW_MS + TOKEN_TTL_MS)
+    assert not server.is_expired(NOW_MS + TOKEN_TTL_MS + 1000)
 
 
 def test_local_time_is_used_until_a_leader_reports_the_time() -> None:
     server = Server(0)
     for _ in range(2):
-        assert not server.is_expired(NOW_MS + LIFE_MS)
+        assert not server.is_expired(NOW_MS + TOKEN_TTL_MS)
         assert server.is_expired(NOW_MS)
         server.update(0)  # an older leader does not send the time
 
@@ -77,4 +77,4 @@ def test_time_in_a_reply_delayed_by_suspend_is_ignored() -> None:
     asked_s = server.cluster.request_time_s()
     server.clock.advance(max(DAY_S, REPLY_AGE_MAX_S + 1))
     server.cluster.update(heartbeat_reply(NOW_MS + 1), asked_s)
-    assert server.is_expired(NOW_MS + LIFE_MS)
+    assert server.is_expired(NOW_MS + TOKEN_TTL_MS)

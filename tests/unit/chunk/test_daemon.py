@@ -15,7 +15,7 @@ import pytest
 from dfs.chunk import daemon, disk_watch
 from dfs.chunk.daemon import run, serve
 from dfs.chunk.disk import Disk
-from dfs.chunk.disk_watch import DiskWatch
+from dfs.chunk.disk_watch import DiskMonitor
 from dfs.chunk.identity import IDENTITY_FILE
 from dfs.chunk.store import FileStore
 from dfs.clock import Deadline
@@ -107,13 +107,13 @@ def test_server_restarts_to_use_a_late_mounted_disk(
     FileStore(server.data_dirs, config.name, disk_reserve=0).close()
     (tmp_path / "late").rename(tmp_path / "unmounted")
 
-    def mount(disks: Sequence[Disk], *, on_return: Callable[[], None]) -> DiskWatch:
+    def mount(disks: Sequence[Disk], *, on_return: Callable[[], None]) -> DiskMonitor:
         assert [disk.has_failed for disk in disks] == [False, True]
         (tmp_path / "unmounted").rename(tmp_path / "late")
-        return DiskWatch(disks, on_return=on_return)
+        return DiskMonitor(disks, on_return=on_return)
 
     restarts = list[int]()
-    monkeypatch.setattr(daemon, "DiskWatch", mount)
+    monkeypatch.setattr(daemon, "DiskMonitor", mount)
     monkeypatch.setattr(daemon, "begin_anew", lambda: restarts.append(1))
     run(config, "c1")
     assert restarts == [1]

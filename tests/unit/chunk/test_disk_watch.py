@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dfs.chunk import disk_watch as disk_watch_module
-from dfs.chunk.disk_watch import CLEANUP_EVERY, PROBE_EVERY_S, PROBES_KEPT, UPTIME_MIN_S, DiskWatch
+from dfs.chunk.disk_watch import CLEANUP_EVERY, PROBE_EVERY_S, PROBES_KEPT, UPTIME_MIN_S, DiskMonitor
 from dfs.chunk.identity import IDENTITY_FILE, MOVED_FILE
 from dfs.chunk.store import FileStore
 from dfs.testing.clock import FakeClock
@@ -54,11 +54,11 @@ def store(tmp_path: Path, sync: SlowSync) -> Iterator[FileStore]:
 
 
 @pytest.fixture
-def watch(store: FileStore, clock: FakeClock) -> DiskWatch:
-    return DiskWatch(store.data_disks, clock=clock)
+def watch(store: FileStore, clock: FakeClock) -> DiskMonitor:
+    return DiskMonitor(store.data_disks, clock=clock)
 
 
-def test_latency_is_the_median_of_the_slowest_disk(watch: DiskWatch, sync: SlowSync) -> None:
+def test_latency_is_the_median_of_the_slowest_disk(watch: DiskMonitor, sync: SlowSync) -> None:
     assert watch.wait_ms() == 0, "no probe has run yet"
     for lasts_s in (0.010, 3.0, 0.012):
         sync.lasts_s = lasts_s
@@ -70,13 +70,13 @@ def test_latency_is_the_median_of_the_slowest_disk(watch: DiskWatch, sync: SlowS
     assert watch.wait_ms() == 500
 
 
-def test_probe_leaves_nothing_behind(watch: DiskWatch, tmp_path: Path) -> None:
+def test_probe_leaves_nothing_behind(watch: DiskMonitor, tmp_path: Path) -> None:
     watch.run_once()
     assert [list((tmp_path / disk / "tmp").iterdir()) for disk in ("a", "b")] == [[], []]
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
-def test_probe_fails_a_broken_idle_disk(store: FileStore, watch: DiskWatch, sync: SlowSync, number: int) -> None:
+def test_probe_fails_a_broken_idle_disk(store: FileStore, watch: DiskMonitor, sync: SlowSync, number: int) -> None:
     handles = [put(store).handle for _ in range(4)]
     sync.errno = number
     watch.run_once()
@@ -86,7 +86,7 @@ def test_probe_fails_a_broken_idle_disk(store: FileStore, watch: DiskWatch, sync
     assert watch.wait_ms() == 0, "a failed disk is not slow"
 
 
-def test_full_disk_is_not_marked_failed(store: FileStore, watch: DiskWatch, sync: SlowSync) -> None:
+def test_full_disk_is_not_marked_failed(store: FileStore, watch: DiskMonitor, sync: SlowSync) -> None:
     sync.errno = errno.ENOSPC
     watch.run_once()
     assert [disk.state for disk in store.disks()] == ["full", "full"]
@@ -97,7 +97,7 @@ def test_late_mount_is_detected_but_flapping_is_ignored(tmp_path: Path, sync: Sl
     FileStore(disks, "test", disk_reserve=0, fsync=False).close()
     disks[1].rename(unmounted)
     store = FileStore(disks, "test", disk_reserve=0, fsync=False)
-    watch = DiskWatch(store.data_disks, clock=clock, on_return=lambda: returns.append("b"))
+    watch = DiskMonitor(store.data_disks, clock=clock, on_return=lambda: returns.append("b"))
     watch.run_once()
     unmounted.rename(disks[1])
     watch.run_once()
@@ -111,10 +111,10 @@ def test_late_mount_is_detected_but_flapping_is_ignored(tmp_path: Path, sync: Sl
 
 def one_disk_away(
     disks: list[Path], elsewhere: Path, clock: FakeClock, on_return: Callable[[], None]
-) -> tuple[FileStore, DiskWatch]:
+) -> tuple[FileStore, DiskMonitor]:
     """Return a store and its monitor, which has detected that the second disk is missing."""
     store = FileStore(disks, "test", disk_reserve=0, fsync=False)
-    watch = DiskWatch(store.data_disks, clock=clock, on_return=on_return)
+    watch = DiskMonitor(store.data_disks, clock=clock, on_return=on_return)
     disks[1].rename(elsewhere)
     store.disks()  # detects the missing disk
     clock.advance(UPTIME_MIN_S)
@@ -151,7 +151,7 @@ def test_different_disk_at_the_same_path_is_ignored(
 
 
 def test_failed_disk_that_stays_mounted_causes_no_restart(store: FileStore, clock: FakeClock, sync: SlowSync) -> None:
-    watch = DiskWatch(store.data_disks, clock=clock, on_return=lambda: pytest.fail("it was never away"))
+    watch = DiskMonitor(store.data_disks, clock=clock, on_return=lambda: pytest.fail("it was never away"))
     sync.errno = errno.EIO
     watch.run_once()
     clock.advance(UPTIME_MIN_S)
@@ -159,7 +159,7 @@ def test_failed_disk_that_stays_mounted_causes_no_restart(store: FileStore, cloc
 
 
 def test_hung_probe_is_reported_before_it_returns(
-    watch: DiskWatch, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
+    watch: DiskMonitor, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[int] = []
 
@@ -174,7 +174,7 @@ def test_hung_probe_is_reported_before_it_returns(
 
 
 def test_quarantines_are_cleaned_up_periodically(
-    store: FileStore, watch: DiskWatch, monkeypatch: pytest.MonkeyPatch
+    store: FileStore, watch: DiskMonitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cleaned: list[Path] = []
     monkeypatch.setattr("dfs.chunk.disk.Disk.clean_quarantine", lambda disk: cleaned.append(disk.path))
@@ -184,18 +184,18 @@ def test_quarantines_are_cleaned_up_periodically(
 
 
 def test_thread_survives_an_exception_and_stops_on_request(
-    watch: DiskWatch, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    watch: DiskMonitor, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(disk_watch_module, "PROBE_EVERY_S", 0.001)
-    stop, rounds = threading.Event(), []
+    stop, batches = threading.Event(), []
 
     def raise_bug() -> None:
-        rounds.append(1)
-        if len(rounds) > 2:
+        batches.append(1)
+        if len(batches) > 2:
             stop.set()
         raise ZeroDivisionError
 
     monkeypatch.setattr(watch, "run_once", raise_bug)
     watch.run(stop)
-    assert len(rounds) == 3
+    assert len(batches) == 3
     assert "disk_watch_failed" in [record.message for record in caplog.records]

@@ -60,7 +60,7 @@ class Master:
     """A scripted master that replies like a leader by default and records the messages it receives."""
 
     def __init__(self) -> None:
-        self.heard: list[Message] = []
+        self.requests_seen: list[Message] = []
         self.is_leader = True
         self.leader_hint = ""
         self.registered: set[bytes] = set()
@@ -98,7 +98,7 @@ class Master:
     def _reply(self, message: Message) -> Message:
         if not self.is_leader:
             raise NotLeader("not I", **({"leader": self.leader_hint} if self.leader_hint else {}))
-        self.heard.append(message)
+        self.requests_seen.append(message)
         if (error := self.refuse(message)) is not None:
             raise error
         match message:
@@ -126,8 +126,8 @@ class Master:
         raise AssertionError(message)
 
     def take(self) -> list[Message]:
-        heard, self.heard = self.heard, []
-        return heard
+        requests_seen, self.requests_seen = self.requests_seen, []
+        return requests_seen
 
     def stop(self) -> None:
         self._stop.set()
@@ -215,21 +215,21 @@ def test_heartbeat_exchanges_clocks_and_the_feature_level(store: MemoryStore) ->
         assert cluster.now_ms() >= 10**12
 
 
-def kinds(heard: list[Message]) -> list[str]:
-    return [type(message).__name__ for message in heard]
+def kinds(requests_seen: list[Message]) -> list[str]:
+    return [type(message).__name__ for message in requests_seen]
 
 
-def heartbeats_of(heard: list[Message]) -> list[Heartbeat]:
-    return [message for message in heard if isinstance(message, Heartbeat)]
+def heartbeats_of(requests_seen: list[Message]) -> list[Heartbeat]:
+    return [message for message in requests_seen if isinstance(message, Heartbeat)]
 
 
 def test_first_beat_registers_then_reports_then_heartbeats(store: MemoryStore) -> None:
     handle = put(store).handle
     with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         assert heartbeats.beat() == INTERVAL_S
-        heard = master.take()
-        assert kinds(heard) == ["Heartbeat", "RegisterServer", "Heartbeat", "ChunkReport", "Heartbeat"]
-        register, beat, report = heard[1], heard[2], heard[3]
+        requests_seen = master.take()
+        assert kinds(requests_seen) == ["Heartbeat", "RegisterServer", "Heartbeat", "ChunkReport", "Heartbeat"]
+        register, beat, report = requests_seen[1], requests_seen[2], requests_seen[3]
         assert isinstance(register, RegisterServer)
         assert (register.server_id, register.name) == (SERVER, "c1")
         assert (register.address, register.rack, register.level) == ("127.0.0.1:7421", "r1", LEVEL)
@@ -304,10 +304,10 @@ def test_too_many_unacknowledged_changes_become_a_full_report(
         master.take()
         handles = sorted(put(store).handle for _ in range(8))
         heartbeats.beat()
-        heard = master.take()
-        assert kinds(heard) == ["Heartbeat", "ChunkReport", "Heartbeat"]
-        assert isinstance(heard[1], ChunkReport)
-        assert [replica.handle for replica in heard[1].replicas] == handles
+        requests_seen = master.take()
+        assert kinds(requests_seen) == ["Heartbeat", "ChunkReport", "Heartbeat"]
+        assert isinstance(requests_seen[1], ChunkReport)
+        assert [replica.handle for replica in requests_seen[1].replicas] == handles
 
 
 def test_failed_report_restarts_from_the_first_page(store: MemoryStore) -> None:
@@ -393,9 +393,9 @@ def test_dead_leader_is_replaced_within_one_beat(store: MemoryStore) -> None:
         group[0].stop()
         group[2].is_leader = True
         assert heartbeats.beat() == INTERVAL_S
-        heard = group[2].take()
-        assert kinds(heard) == ["Heartbeat", "RegisterServer", "Heartbeat", "ChunkReport", "Heartbeat"]
-        assert [replica.handle for replica in heartbeats_of(heard)[1].added] == [handle]
+        requests_seen = group[2].take()
+        assert kinds(requests_seen) == ["Heartbeat", "RegisterServer", "Heartbeat", "ChunkReport", "Heartbeat"]
+        assert [replica.handle for replica in heartbeats_of(requests_seen)[1].added] == [handle]
 
 
 def test_deposed_leader_is_replaced_within_one_beat(store: MemoryStore) -> None:
@@ -447,10 +447,10 @@ def test_copy_orders_are_confirmed_and_failures_resent_until_acknowledged(store:
         (reported,) = heartbeats_of(master.take())
         assert (reported.copying, [failure.handle for failure in reported.copy_failures]) == ((), [order.handle])
         master.refuse = lambda _message: None
-        for heard in ([order.handle], []):
+        for requests_seen in ([order.handle], []):
             heartbeats.beat()
             (reported,) = heartbeats_of(master.take())
-            assert [failure.handle for failure in reported.copy_failures] == heard
+            assert [failure.handle for failure in reported.copy_failures] == requests_seen
 
 
 def test_finished_copies_trigger_an_early_heartbeat(store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -460,21 +460,21 @@ def test_finished_copies_trigger_an_early_heartbeat(store: MemoryStore, monkeypa
     order = CopyReplica(held.handle, held.length, held.crc, (), b"token")
     with (
         masters(1) as (master,),
-        make_heartbeats(store, master.address, replicator=replicator, interval_s=1e6) as (talker, _),
+        make_heartbeats(store, master.address, replicator=replicator, interval_s=1e6) as (heartbeats, _),
     ):
-        thread = threading.Thread(target=talker.run, args=(stop,), daemon=True)
+        thread = threading.Thread(target=heartbeats.run, args=(stop,), daemon=True)
         master.copies = [order]
         thread.start()
         wait_until(lambda: replicator.queue.status().copying == (held.handle,), 30, "the order is here")
-        heard = len(master.heard)
+        requests_seen = len(master.requests_seen)
         assert replicator.run_once() == 0  # the chunk is already stored, which must be reported
         wait_until(
-            lambda: any(not beat.copying for beat in heartbeats_of(master.heard[heard:])),
+            lambda: any(not beat.copying for beat in heartbeats_of(master.requests_seen[requests_seen:])),
             30,
             "an early heartbeat reports the copy",
         )
         stop.set()
-        talker.hurry()
+        heartbeats.wake()
         thread.join(30)
         assert not thread.is_alive(), "stopping must not wait for the interval either"
 
@@ -560,11 +560,11 @@ def test_unexpected_error_is_counted_and_heartbeats_continue(
     with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         thread = threading.Thread(target=heartbeats.run, args=(stop,), daemon=True)
         thread.start()
-        wait_until(lambda: any(isinstance(message, Heartbeat) for message in master.heard), 20, "it beats on")
+        wait_until(lambda: any(isinstance(message, Heartbeat) for message in master.requests_seen), 20, "it beats on")
         stop.set()
-        heartbeats.hurry()
+        heartbeats.wake()
         thread.join(20)
-        reported = [message.unexpected_count for message in master.heard if isinstance(message, Heartbeat)]
+        reported = [message.unexpected_count for message in master.requests_seen if isinstance(message, Heartbeat)]
     assert unexpected()["heartbeat_failed"] == before.get("heartbeat_failed", 0) + 1
     assert sum(before.values()) < reported[0] <= sum(unexpected().values()), (
         "other tests in this process may also count"

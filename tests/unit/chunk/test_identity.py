@@ -28,16 +28,16 @@ def start(*directories: Path) -> ServerId:
         return store.server_id
 
 
-@pytest.mark.parametrize(("number", "way_out"), [(errno.EROFS, "ReadWritePaths"), (errno.EACCES, "owned by the user")])
+@pytest.mark.parametrize(("number", "advice"), [(errno.EROFS, "ReadWritePaths"), (errno.EACCES, "owned by the user")])
 def test_permission_error_says_how_to_grant_access(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, way_out: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, advice: str
 ) -> None:
     def refuse(_found: DataDirectory) -> None:
         raise OSError(number, os.strerror(number))
 
     start(tmp_path / "a")
     monkeypatch.setattr(identity, "_lock", refuse)
-    with pytest.raises(DiskFailed, match=way_out):
+    with pytest.raises(DiskFailed, match=advice):
         start(tmp_path / "a")
 
 

@@ -16,7 +16,7 @@ from dfs.chunk.disk import Disk
 from dfs.chunk.identity import DataDirectory
 from dfs.chunk.replicas import Space
 from dfs.chunk.tails.log import JOURNAL_START, TAIL_SUFFIX, TailFile, TailLog, TailStart
-from dfs.chunk.tails.open_tail import Forward, OpenTail, Receipt
+from dfs.chunk.tails.open_tail import Forward, OpenTail, PendingAck
 from dfs.chunk.tails.service import TAIL_FOLDER, TAIL_PAYLOAD_MAX, TailService, receive_records
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import (
@@ -65,7 +65,7 @@ def replicated(offset: int, sequence: int, data: bytes) -> ReplicateRecords:
 
 
 def tail_in(directory: Path, forward: Forward | None = None, *, is_head: bool = True) -> OpenTail:
-    return OpenTail(TailFile.create(directory / TAIL, HANDLE, START), START.ledger(), forward, is_head=is_head)
+    return OpenTail(TailFile.create(directory / TAIL, HANDLE, START), START.sequencer(), forward, is_head=is_head)
 
 
 # --- ordering - -------------------------------------------------------------------------------------------
@@ -168,7 +168,7 @@ def test_receive_buffers_for_large_records_are_reused(tmp_path: Path) -> None:
 def test_unexpected_exception_in_a_round_closes_the_tail(tmp_path: Path) -> None:
     """The round's records have offsets but are not in the file, so later records would get wrong offsets."""
 
-    def crashing(_message: ReplicateRecords, _data: Buffer, _deadline: Deadline) -> Receipt:
+    def crashing(_message: ReplicateRecords, _data: Buffer, _deadline: Deadline) -> PendingAck:
         raise RuntimeError("a bug")
 
     tail = tail_in(tmp_path, crashing)

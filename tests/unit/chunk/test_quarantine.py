@@ -27,8 +27,8 @@ def test_quarantined_files_keep_their_names_and_are_counted(tmp_path: Path) -> N
     quarantine = Quarantine(tmp_path / "quarantine")
     assert quarantine.usage == QuarantineUsage(0, 0)
     now_s = time.time()
-    places = [quarantine.take(damaged(tmp_path, "a", size), now_s, BIG) for size in (10, 20)]
-    assert [location.name for location in places] == ["a.0", "a.1"]
+    targets = [quarantine.take(damaged(tmp_path, "a", size), now_s, BIG) for size in (10, 20)]
+    assert [location.name for location in targets] == ["a.0", "a.1"]
     assert quarantine.usage == QuarantineUsage(2, 30)
     assert sorted(path.name for path in (tmp_path / "quarantine").iterdir()) == ["a.0", "a.1"]
 

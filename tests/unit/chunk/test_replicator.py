@@ -49,11 +49,11 @@ def order(
 def recorded(asked: list[str]) -> Callable[[Channel], bool]:
     """Return an interceptor that records each connection and lets it through."""
 
-    def note(channel: Channel) -> bool:
+    def record(channel: Channel) -> bool:
         asked.append(channel.address)
         return True
 
-    return note
+    return record
 
 
 @pytest.fixture

@@ -59,13 +59,13 @@ def channels(server: LoopbackChunkServer) -> Iterator[list[Channel]]:
         yield [stack.enter_context(Channel.connect(server.address, KEY, soon(), bulk=True)) for _ in range(8)]
 
 
-def request_of(data: bytes, handle: ChunkHandle, chain: tuple[str, ...] = ()) -> StoreChunk:
+def store_request(data: bytes, handle: ChunkHandle, chain: tuple[str, ...] = ()) -> StoreChunk:
     return StoreChunk(handle, token(handle, Rights.WRITE), chain, block_checksums(data), crc32c(data))
 
 
 def send(channel: Channel, data: bytes, handle: ChunkHandle | None = None) -> ChunkHandle:
     handle = handle or new_chunk_handle()
-    channel.send(request_of(data, handle), soon(), request_id=7, payload=data)
+    channel.send(store_request(data, handle), soon(), request_id=7, payload=data)
     return handle
 
 
@@ -120,7 +120,7 @@ def test_rejected_chunks_leave_no_data_and_the_connection_survives(
             receive_ack(channel)
         return caught.value
 
-    good = request_of(b"data", handle)
+    good = store_request(b"data", handle)
     assert isinstance(refused(good, b"dada"), ChunkCorrupt)
     assert isinstance(refused(StoreChunk(handle, b"x" * 26, (), good.checksums, good.crc)), TokenInvalid)
     assert isinstance(

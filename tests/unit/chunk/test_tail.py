@@ -22,7 +22,7 @@ from dfs.chunk.tails.log import (
     encode_frame,
     encode_round,
 )
-from dfs.chunk.tails.order import Ledger
+from dfs.chunk.tails.order import Sequencer
 from dfs.errors import (
     AppenderUnknown,
     ChunkCorrupt,
@@ -58,15 +58,15 @@ def data_of(item: RecordGroup) -> bytes:
     )
 
 
-def ledger(size_max: int = 10_000, *known: AppenderState) -> Ledger:
-    return Ledger(BASE, size_max, 2_500, known)
+def sequencer(size_max: int = 10_000, *known: AppenderState) -> Sequencer:
+    return Sequencer(BASE, size_max, 2_500, known)
 
 
-# --- the ledger
+# --- the sequencer
 
 
 def test_records_of_all_appenders_are_contiguous() -> None:
-    tail = ledger()
+    tail = sequencer()
     assert tail.admit(group(A, 1, 10, 20)).offsets == (BASE, BASE + 10)
     assert tail.admit(group(B, 1, 5)).offsets == (BASE + 30,)
     assert tail.admit(group(A, 3, 7)).offsets == (BASE + 35,)
@@ -74,14 +74,14 @@ def test_records_of_all_appenders_are_contiguous() -> None:
 
 
 def test_retried_group_gets_its_original_offsets_and_uses_no_space() -> None:
-    tail = ledger()
+    tail = sequencer()
     first = tail.admit(group(A, 1, 10, 20))
     again = tail.admit(group(A, 1, 10, 20))
     assert (again.offsets, again.fresh, again.skipped, tail.length) == (first.offsets, None, 2, 30)
 
 
 def test_partly_duplicate_group_appends_only_the_new_records() -> None:
-    tail = ledger()
+    tail = sequencer()
     tail.admit(group(A, 1, 10, 20))
     partly = tail.admit(group(A, 2, 20, 30))
     assert partly.offsets == (BASE + 10, BASE + 30)
@@ -90,7 +90,7 @@ def test_partly_duplicate_group_appends_only_the_new_records() -> None:
 
 
 def test_a_gap_and_an_unknown_appender_are_refused_and_change_nothing() -> None:
-    tail = ledger()
+    tail = sequencer()
     with pytest.raises(AppenderUnknown):
         tail.admit(group(A, 2, 10))
     tail.admit(group(A, 1, 10))
@@ -101,7 +101,7 @@ def test_a_gap_and_an_unknown_appender_are_refused_and_change_nothing() -> None:
 
 
 def test_duplicates_from_earlier_tails_are_recognised() -> None:
-    tail = ledger(10_000, AppenderState(A, 7, (300, 400)))
+    tail = sequencer(10_000, AppenderState(A, 7, (300, 400)))
     assert tail.admit(group(A, 6, 10, 20)).offsets == (300, 400)
     assert tail.admit(group(A, 7, 20, 30)).offsets == (400, BASE)
     assert tail.changed() == (AppenderState(A, 8, (400, BASE)),)
@@ -110,7 +110,7 @@ def test_duplicates_from_earlier_tails_are_recognised() -> None:
 
 
 def test_group_that_does_not_fit_is_rejected_entirely() -> None:
-    tail = ledger(100)
+    tail = sequencer(100)
     tail.admit(group(A, 1, 60))
     with pytest.raises(TailClosed) as refusal:
         tail.admit(group(A, 2, 20, 21))
@@ -122,14 +122,14 @@ def test_group_that_does_not_fit_is_rejected_entirely() -> None:
 
 
 def test_acknowledged_offsets_are_forgotten_and_the_others_kept() -> None:
-    tail = ledger()
+    tail = sequencer()
     tail.admit(group(A, 1, 1, 1, 1))
     tail.admit(group(A, 4, 1, unacked=3))
     assert tail.changed() == (AppenderState(A, 4, (BASE + 2, BASE + 3)),)
 
 
 def test_closed_appender_is_dropped_unless_it_appends_again() -> None:
-    tail = ledger(10_000, AppenderState(B, 3, ()))
+    tail = sequencer(10_000, AppenderState(B, 3, ()))
     tail.admit(group(A, 1, 10))
     tail.admit(group(A, 2, closing=True))
     assert tail.admit(group(A, 2, closing=True)).fresh is None
@@ -140,13 +140,13 @@ def test_closed_appender_is_dropped_unless_it_appends_again() -> None:
 
 
 def test_appender_receives_its_last_sequence_number() -> None:
-    tail = ledger(10_000, AppenderState(A, 3, ()))
+    tail = sequencer(10_000, AppenderState(A, 3, ()))
     assert tail.admit(group(A, 1)).last_sequence == 3
     assert tail.admit(group(B, 1)).last_sequence == 0
 
 
 def test_deduplication_table_limits_are_enforced() -> None:
-    tail = ledger(10_000_000)
+    tail = sequencer(10_000_000)
     for refused in (
         RecordGroup(b"short", 1, 1, (1,), (0,)),
         RecordGroup(A, 1, 2, (1,), (0,)),
@@ -173,11 +173,11 @@ def test_deduplication_table_limits_are_enforced() -> None:
 # --- the file
 
 
-def filled(path: Path, rounds: int = 6) -> tuple[TailFile, list[Round], bytes]:
+def filled(path: Path, batches: int = 6) -> tuple[TailFile, list[Round], bytes]:
     start = TailStart(BASE, 100_000, 25_000, (AppenderState(B, 2, (5,)),))
-    file, table = TailFile.create(path, HANDLE, start), start.ledger()
+    file, table = TailFile.create(path, HANDLE, start), start.sequencer()
     made, content = [], b""
-    for number in range(rounds):
+    for number in range(batches):
         groups = (group(A, 2 * number + 1, 30, 40 + number), group(B, number + 3, 11))
         item = Round(table.length, groups)
         for one in groups:
@@ -191,12 +191,12 @@ def filled(path: Path, rounds: int = 6) -> tuple[TailFile, list[Round], bytes]:
 
 
 def test_a_tail_is_read_back_as_it_was_written(tmp_path: Path) -> None:
-    file, rounds, content = filled(tmp_path / TAIL)
+    file, batches, content = filled(tmp_path / TAIL)
     log = TailLog(tmp_path / TAIL, HANDLE)
     assert (log.length, log.content(log.length)) == (file.length, content)
-    half = rounds[3].offset
+    half = batches[3].offset
     assert log.content(half) == content[:half]
-    assert {state.appender: state.last_sequence for state in log.ledger(half).changed()} == {A: 6, B: 5}
+    assert {state.appender: state.last_sequence for state in log.sequencer(half).changed()} == {A: 6, B: 5}
     with pytest.raises(ChunkCorrupt):
         log.content(half + 1)
     assert (tmp_path / TAIL).read_bytes()[: len(content)] == content, "same layout as a sealed replica"
@@ -237,17 +237,17 @@ def test_journal_truncated_at_any_byte_keeps_the_complete_rounds(tmp_path: Path)
 
 
 def test_round_with_missing_data_is_a_torn_write(tmp_path: Path) -> None:
-    _, rounds, content = filled(tmp_path / TAIL, 3)
+    _, batches, content = filled(tmp_path / TAIL, 3)
     data, journal = parts_of(tmp_path / TAIL)
-    for size in range(rounds[-1].offset, len(data)):
+    for size in range(batches[-1].offset, len(data)):
         found = TailLog(put_together(tmp_path / f"cut{TAIL_SUFFIX}", data[:size], journal), HANDLE)
-        assert found.content(found.length) == content[: rounds[-1].offset]
+        assert found.content(found.length) == content[: batches[-1].offset]
 
 
 def test_flipped_bit_never_yields_wrong_data(tmp_path: Path) -> None:
-    _, rounds, content = filled(tmp_path / TAIL, 3)
+    _, batches, content = filled(tmp_path / TAIL, 3)
     both, bad = parts_of(tmp_path / TAIL), tmp_path / f"bad{TAIL_SUFFIX}"
-    last = (rounds[-1].offset, len(both[1]) - len(encode_round(HANDLE, rounds[-1])))
+    last = (batches[-1].offset, len(both[1]) - len(encode_round(HANDLE, batches[-1])))
     outcomes = set()
     for part, position in [(which, location) for which in (0, 1) for location in range(0, len(both[which]), 3)]:
         pieces = [bytearray(both[0]), bytearray(both[1])]
@@ -260,24 +260,24 @@ def test_flipped_bit_never_yields_wrong_data(tmp_path: Path) -> None:
             continue
         outcomes.add(("torn", part))
         assert position >= last[part], f"byte {position} of {part} is corrupt in a round that is not the last"
-        assert found.content(found.length) == content[: rounds[-1].offset]
+        assert found.content(found.length) == content[: batches[-1].offset]
     assert outcomes == {("damage", 0), ("damage", 1), ("torn", 0), ("torn", 1)}
 
 
 def test_format_1_tail_is_still_readable(tmp_path: Path) -> None:
     """In format 1, the whole file is the journal and the data follows each frame head."""
-    _, rounds, content = filled(tmp_path / TAIL, 3)
+    _, batches, content = filled(tmp_path / TAIL, 3)
     old = tmp_path / HANDLE.hex()
     start = msgspec.msgpack.encode((BASE, 100_000, 25_000, ((B, 2, (5,)),)))
     frames = [frame_of_format_1(start, b"")]
-    for item in rounds:
+    for item in batches:
         head = msgspec.msgpack.encode(item)
         frames.append(frame_of_format_1(head, content[item.offset : item.offset + item.size]))
     for torn in (b"", frames[1][:50]):
         old.write_bytes(b"".join(frames) + torn)
         log = TailLog(old, HANDLE)
         assert (log.length, log.content(log.length)) == (len(content), content)
-        assert log.ledger(log.length).changed() == TailLog(tmp_path / TAIL, HANDLE).ledger(len(content)).changed()
+        assert log.sequencer(log.length).changed() == TailLog(tmp_path / TAIL, HANDLE).sequencer(len(content)).changed()
 
 
 def frame_of_format_1(head: bytes, data: bytes) -> bytes:
@@ -293,8 +293,8 @@ def test_newer_tail_format_is_named_in_the_error(tmp_path: Path) -> None:
 
 
 def test_readers_get_only_whole_committed_records(tmp_path: Path) -> None:
-    file, rounds, content = filled(tmp_path / TAIL)
-    committed = rounds[4].offset
+    file, batches, content = filled(tmp_path / TAIL)
+    committed = batches[4].offset
     position = 0
     while position < committed:
         start, lengths, crcs, data = file.read(position, committed, 100)
