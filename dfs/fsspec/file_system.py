@@ -197,7 +197,7 @@ class DfsFileSystem(AbstractFileSystem):
         return super().glob(stringify_path(path), maxdepth=maxdepth, **options)
 
     def _pattern(self, path: str) -> str | None:
-        """Return the glob pattern that a normalized path stands for, or None if the path is a literal name.
+        """Return a normalized path as a glob pattern, or None if the path is a literal name.
 
         A leading part of the path that exists under exactly that name is literal, whatever characters it contains.
         """
@@ -474,8 +474,8 @@ class DfsFileSystem(AbstractFileSystem):
             indexes = wanted[path]
             try:
                 with self.client.open(path) as file:
-                    cuts = [slice(starts[index], ends[index]).indices(file.size) for index in indexes]
-                    contents = file.read_ranges([(start, max(0, end - start)) for start, end, _ in cuts])
+                    bounds = [slice(starts[index], ends[index]).indices(file.size) for index in indexes]
+                    contents = file.read_ranges([(start, max(0, end - start)) for start, end, _ in bounds])
             except DfsError as error:
                 if on_error == "raise":
                     raise

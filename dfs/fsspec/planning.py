@@ -70,9 +70,9 @@ def _raise(error: OSError) -> None:
 
 
 def _operands(source: Any, target: Any) -> tuple[Any, Any]:
-    """Convert the operands to types that fsspec's rules accept.
+    """Convert the source and target of a transfer to the types that fsspec's path expansion accepts.
 
-    A path object as the source of a string target stays as it is: fsspec treats it as a list with one item.
+    A path object stays unchanged if it is the source and the target is a string: fsspec treats it as a one-item list.
     """
     if isinstance(target, os.PathLike):
         target = os.fspath(target)
@@ -104,7 +104,7 @@ def _stored(path: str) -> str:
 
 
 class _Recorder:
-    """Stands in for the file system and records the transfers that fsspec requests."""
+    """A stub file system that records the transfers that fsspec requests."""
 
     def __init__(self, fs: DfsFileSystem, source: Any = ()) -> None:
         self.pairs: Pairs = []

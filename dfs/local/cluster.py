@@ -66,8 +66,10 @@ class LocalCluster:
 
     def pids(self) -> dict[str, int]:
         """Return the process IDs of the running nodes."""
-        marks = {name: ProcessMark.load(self.pid_path(name)) for name in self.names}
-        return {name: mark.pid for name, mark in marks.items() if mark is not None and mark.is_running}
+        identities = {name: ProcessMark.load(self.pid_path(name)) for name in self.names}
+        return {
+            name: identity.pid for name, identity in identities.items() if identity is not None and identity.is_running
+        }
 
     def died(self) -> list[str]:
         """Return the nodes that have a pid file but are not running."""
@@ -126,12 +128,14 @@ class LocalCluster:
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
         """Send a signal to a node and, if the signal is fatal, wait for it to exit. Safe against pid reuse."""
         self._check(name)
-        mark = ProcessMark.load(self.pid_path(name))
-        if mark is None or not mark.send(number):
+        identity = ProcessMark.load(self.pid_path(name))
+        if identity is None or not identity.send(number):
             raise InvalidArgument(f"cannot signal {name}: it is not running; see {self.log_path(name)}")
         if number in _FATAL_SIGNALS:
-            if not mark.wait_ended(KILL_WAIT_S if number == signal.SIGKILL else STOP_GRACE_S):
-                raise Overloaded(f"{name} (pid {mark.pid}) did not exit after {number.name}; see {self.log_path(name)}")
+            if not identity.wait_ended(KILL_WAIT_S if number == signal.SIGKILL else STOP_GRACE_S):
+                raise Overloaded(
+                    f"{name} (pid {identity.pid}) did not exit after {number.name}; see {self.log_path(name)}"
+                )
             self.pid_path(name).unlink(missing_ok=True)
 
     def wait_healthy(self, deadline: Deadline) -> None:
@@ -254,22 +258,26 @@ class LocalCluster:
         # Block termination signals until the pid file is written, so that no daemon is left without one.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
         try:
-            mark = spawn(command, {**os.environ, FILE_VARIABLE: str(log)}, log)
-            mark.save(self.pid_path(name))
+            identity = spawn(command, {**os.environ, FILE_VARIABLE: str(log)}, log)
+            identity.save(self.pid_path(name))
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
-        return mark.pid
+        return identity.pid
 
     def _stop(self, names: Iterator[str] | list[str], grace_s: float) -> list[str]:
-        marks = {name: mark for name in names if (mark := ProcessMark.load(self.pid_path(name))) is not None}
-        stopped = [name for name, mark in marks.items() if mark.send(signal.SIGTERM)]
+        identities = {
+            name: identity for name in names if (identity := ProcessMark.load(self.pid_path(name))) is not None
+        }
+        stopped = [name for name, identity in identities.items() if identity.send(signal.SIGTERM)]
         deadline = Deadline.after(grace_s)
-        for name, mark in marks.items():
-            if not mark.wait_ended(deadline.remaining_s()):
-                mark.send(signal.SIGCONT)  # a paused process does not handle SIGTERM
-                mark.send(signal.SIGKILL)
-                if not mark.wait_ended(KILL_WAIT_S):
-                    raise Overloaded(f"{name} (pid {mark.pid}) did not exit after SIGKILL; it may be blocked on a disk")
+        for name, identity in identities.items():
+            if not identity.wait_ended(deadline.remaining_s()):
+                identity.send(signal.SIGCONT)  # a paused process does not handle SIGTERM
+                identity.send(signal.SIGKILL)
+                if not identity.wait_ended(KILL_WAIT_S):
+                    raise Overloaded(
+                        f"{name} (pid {identity.pid}) did not exit after SIGKILL; it may be blocked on a disk"
+                    )
             self.pid_path(name).unlink(missing_ok=True)
         return stopped
 

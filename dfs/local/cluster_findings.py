@@ -359,7 +359,7 @@ class SkewedClock:
 def skewed_clocks(
     masters: Sequence[MasterStatus], asked_ms: tuple[int, int], servers: Iterable[ServerStatus]
 ) -> list[SkewedClock]:
-    """Return the clocks that are skewed by more than CLOCK_NOTE_S, worst first.
+    """Return the clocks that are skewed by more than CLOCK_REPORT_S, worst first.
 
     `asked_ms` holds this machine's wall-clock time before the first status request and after the last reply.
     """

@@ -18,7 +18,7 @@ from dfs.config import ClusterConfig, split_address
 from dfs.errors import DfsError
 from dfs.local.cluster import LocalCluster
 from dfs.local.machine_findings import DirectoryFacts, MachineFacts
-from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_behind
+from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_address_of
 
 SYNC_ROUNDS = 25  # fsync calls per measurement
 SYNC_TIME_MAX_S = 0.5  # a measurement stops early after this long
@@ -55,7 +55,9 @@ def _loopback_names(config: ClusterConfig) -> dict[str, str]:
     """Return the nodes' host names that resolve to a loopback address on this machine, mapped to that address."""
     addresses = [address for master in config.masters for address in (master.address, master.raft_address)]
     addresses += [server.address for server in config.chunk_servers]
-    found = {host: loopback_behind(host) for host in dict.fromkeys(split_address(address)[0] for address in addresses)}
+    found = {
+        host: loopback_address_of(host) for host in dict.fromkeys(split_address(address)[0] for address in addresses)
+    }
     return {host: address for host, address in found.items() if address}
 
 

@@ -3,7 +3,7 @@
 A `ProcessMark` combines the pid with the process start time and the boot ID. Signals are sent through a pidfd that is
 opened before the identity is verified, so they cannot reach another process that reuses the pid.
 
-`m1.pid` contains only the pid, for `kill $(cat m1.pid)`; `m1.mark` contains the full identity. If a /tmp cleaner
+`m1.pid` contains only the pid, for `kill $(cat m1.pid)`; `m1.identity` contains the full identity. If a /tmp cleaner
 removes both files, the process is found again by the log path in its environment, `m1.log` in the same directory.
 """
 
@@ -25,11 +25,11 @@ from dfs.errors import ConfigError, InternalError
 from dfs.log import FILE_VARIABLE
 from dfs.system.syscalls import pidfd_open, pidfd_send_signal
 
-MARK_SUFFIX = ".mark"
+PID_SUFFIX = ".mark"
 LOG_SUFFIX = ".log"
 _PROC = Path("/proc")
 _DEAD_STATES = frozenset("ZX")  # zombie and dead
-_MARK_SIZE_MAX = 256  # bytes of a pid file
+_PID_FILE_SIZE_MAX = 256  # bytes of a pid file
 _IN_NEW_SESSION = (sys.executable, "-IS", "-c", "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])")
 _DEFAULT_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGCHLD)
 
@@ -64,7 +64,7 @@ class ProcessMark:
         try:
             words = _words(path)
             if len(words) == 1:
-                pid, words = words[0], _words(path.with_suffix(MARK_SUFFIX))
+                pid, words = words[0], _words(path.with_suffix(PID_SUFFIX))
                 if words[0] != pid:
                     return None
             return cls(int(words[0]), int(words[1]), words[2])
@@ -73,18 +73,18 @@ class ProcessMark:
 
     @classmethod
     def _rediscover(cls, path: Path) -> ProcessMark | None:
-        mark = _spawned(int(time.monotonic())).get(os.fsencode(path.with_suffix(LOG_SUFFIX)))
-        if mark is None or not mark.is_running:
+        identity = _spawned(int(time.monotonic())).get(os.fsencode(path.with_suffix(LOG_SUFFIX)))
+        if identity is None or not identity.is_running:
             return None
         with contextlib.suppress(ConfigError, OSError):  # the directory may have been removed too
-            if (_PROC / str(mark.pid)).stat().st_uid == os.geteuid():  # root-owned files would lock the owner out
-                mark.save(path)
-        return mark
+            if (_PROC / str(identity.pid)).stat().st_uid == os.geteuid():  # root-owned files would lock the owner out
+                identity.save(path)
+        return identity
 
     def save(self, path: Path) -> None:
         """Write the pid file atomically."""
         try:
-            _write(path.with_suffix(MARK_SUFFIX), f"{self.pid} {self.start_ticks} {self.boot_id}\n")
+            _write(path.with_suffix(PID_SUFFIX), f"{self.pid} {self.start_ticks} {self.boot_id}\n")
             _write(path, f"{self.pid}\n")
         except OSError as error:
             raise ConfigError(f"cannot write the pid file {path}: {error.strerror or error}") from None
@@ -159,11 +159,11 @@ def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> P
             pid = os.posix_spawn(words[0], words, dict(environ), **options)
     except OSError as error:
         raise ConfigError(f"cannot start {command[0]} with output to {output}: {error.strerror or error}") from None
-    mark = ProcessMark.of(pid)
-    if mark is None:  # the child has already exited and must be reaped
+    identity = ProcessMark.of(pid)
+    if identity is None:  # the child has already exited and must be reaped
         os.waitpid(pid, 0)
         raise InternalError(f"{' '.join(command)} exited immediately; see {output}")
-    return mark
+    return identity
 
 
 @lru_cache(maxsize=1)
@@ -177,15 +177,15 @@ def _spawned(_second: int) -> dict[bytes, ProcessMark]:
                 continue  # a daemon's child, which inherits the same environment
             environment = (_PROC / str(pid) / "environ").read_bytes().split(b"\0")
             logs = [entry.removeprefix(variable) for entry in environment if entry.startswith(variable)]
-            mark = ProcessMark.of(pid) if logs else None
-            if mark is not None:
-                found[logs[0]] = mark
+            identity = ProcessMark.of(pid) if logs else None
+            if identity is not None:
+                found[logs[0]] = identity
     return found
 
 
 def _words(path: Path) -> list[str]:
     with path.open(encoding="ascii") as file:
-        return file.read(_MARK_SIZE_MAX).split()
+        return file.read(_PID_FILE_SIZE_MAX).split()
 
 
 def _write(path: Path, text: str) -> None:

@@ -25,11 +25,11 @@ from dfs.net.session import HANDSHAKE_TIMEOUT_S, Handshake, Role
 from dfs.net.sockets import (
     address_text,
     connect_error,
+    connect_timeout_s,
     endpoint_text,
     is_self_connected,
     lost_error,
     name_error,
-    share_s,
     tune,
 )
 
@@ -401,7 +401,7 @@ async def _connect(address: str, key: ClusterKey, deadline: Deadline, *, is_old:
         seconds = deadline.check(doing)
         made = partial(_ClientConnection, address, key, seconds, is_old=is_old)
         try:
-            async with asyncio.timeout(share_s(seconds, left)):
+            async with asyncio.timeout(connect_timeout_s(seconds, left)):
                 return (await asyncio.get_running_loop().create_connection(made, resolved.host, port))[1]
         except OSError as error:
             NAMES.failed(host, resolved)

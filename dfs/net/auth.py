@@ -26,7 +26,7 @@ from dfs.errors import AlreadyExists, ConfigError, TokenExpired, TokenInvalid
 from dfs.formatting import shell_quote
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import Logger
-from dfs.net.session import NONCE_SIZE, Handshake, Hellos, Role
+from dfs.net.session import NONCE_SIZE, Handshake, HelloFormats, Role
 
 SECRET_SIZE_MIN = 32  # bytes; a shorter secret could be brute-forced offline from a recorded handshake
 SECRET_SIZE_MAX = 4096  # bytes; a larger file is not a secret file
@@ -61,7 +61,7 @@ class ClusterKey:
     handshake_key: bytes = field(repr=False)
     token_key: bytes = field(repr=False)
     raft_key: bytes = field(repr=False)
-    hellos: Hellos = field(default_factory=Hellos, repr=False, compare=False)
+    hellos: HelloFormats = field(default_factory=HelloFormats, repr=False, compare=False)
 
     @classmethod
     def from_secret(cls, secret: bytes, cluster: str) -> ClusterKey:

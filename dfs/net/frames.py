@@ -91,8 +91,8 @@ def whole_frame(data: DataT) -> tuple[int, int, int, int, DataT] | None:
         return None
     magic, version, flags, type_code, request_id, timeout_ms, size, payload, header_crc, crc = _PREFIX.unpack_from(data)
     header = data[PREFIX_SIZE : PREFIX_SIZE + size]
-    is_sound = crc32c(data[: _FIELDS.size]) == crc and magic == MAGIC and version == VERSION and not flags
-    if not is_sound or max(size - HEADER_SIZE_MAX, payload - PAYLOAD_SIZE_MAX) > 0 or len(header) != size:
+    is_valid = crc32c(data[: _FIELDS.size]) == crc and magic == MAGIC and version == VERSION and not flags
+    if not is_valid or max(size - HEADER_SIZE_MAX, payload - PAYLOAD_SIZE_MAX) > 0 or len(header) != size:
         return None
     return None if crc32c(header) != header_crc else (type_code, request_id, timeout_ms, payload, header)
 

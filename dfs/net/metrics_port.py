@@ -139,7 +139,7 @@ class MetricsPort:
             elif target.partition("?")[0] != PATH:
                 status, content_type, body = b"404 Not Found", CONTENT_TYPE_TEXT, b"see " + PATH.encode() + b"\n"
             else:
-                body = self._fresh_page()
+                body = self._current_page()
         head = b"HTTP/1.1 %s\r\nContent-Type: %s\r\nContent-Length: %d\r\nConnection: close\r\n\r\n" % (
             status,
             content_type.encode(),
@@ -147,7 +147,7 @@ class MetricsPort:
         )
         _send(connection, head if is_head else head + body, deadline)
 
-    def _fresh_page(self) -> bytes:
+    def _current_page(self) -> bytes:
         with self._page_lock:
             now_s = time.monotonic()
             if now_s - self._page_made_s > PAGE_AGE_MAX_S:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from dfs.clock import SYSTEM_CLOCK, Clock
 
-FRESH_S: Final = 5.0  # a cached result younger than this is used without a new lookup
+CACHE_TTL_S: Final = 5.0  # a cached result younger than this is used without a new lookup
 KNOWN_MAX: Final = 4096  # cached host names; the cache is cleared when it is full
 REFRESH_WAIT_S: Final = 0.2  # how long to wait for a refresh before using a stale result
 
@@ -64,12 +64,12 @@ class Resolver:
         """Reset the cache and its lock."""
         self._lock = threading.Lock()
         self._known: dict[str, tuple[ResolvedAddresses, float]] = {}  # the last successful result and its time
-        self._asked: dict[str, Future[ResolvedAddresses]] = {}  # lookups in progress
+        self._lookups: dict[str, Future[ResolvedAddresses]] = {}  # lookups in progress
         self._failed_s: dict[tuple[str, str], float] = {}  # the last connect failure by host name and address
 
     def resolve(self, host: str, wait_s: float) -> ResolvedAddresses:
         """Return the addresses of a host, with the most recently failed one last."""
-        known, asked = self._ask(host)
+        known, asked = self._begin_lookup(host)
         if asked is None:
             return known
         try:
@@ -83,7 +83,7 @@ class Resolver:
         """Return the addresses of a host without blocking the event loop."""
         import asyncio  # noqa: PLC0415 - blocking clients do not need it, and start 10% faster without it
 
-        known, asked = self._ask(host)
+        known, asked = self._begin_lookup(host)
         if asked is None:
             return known
         try:
@@ -106,28 +106,28 @@ class Resolver:
         with self._lock:
             return tuple(sorted(addresses, key=lambda resolved: self._failed_s.get((host, resolved.host), 0.0)))
 
-    def _ask(self, host: str) -> tuple[ResolvedAddresses, Future[ResolvedAddresses] | None]:
+    def _begin_lookup(self, host: str) -> tuple[ResolvedAddresses, Future[ResolvedAddresses] | None]:
         """Return the cached addresses, and a lookup in progress if the caller should wait for it."""
         if not is_name(host):
             return self._look_up(host), None
         with self._lock:
             known, at_s = self._known.get(host, ((), -math.inf))
-            asked = self._asked.get(host)
-            is_new = asked is None and self._clock.monotonic() - at_s >= FRESH_S
+            asked = self._lookups.get(host)
+            is_new = asked is None and self._clock.monotonic() - at_s >= CACHE_TTL_S
             if is_new:
-                asked = self._asked[host] = Future()
+                asked = self._lookups[host] = Future()
                 asked.set_running_or_notify_cancel()  # one waiter's timeout must not cancel it for the others
         if is_new and asked is not None:
-            thread = threading.Thread(target=self._answer, args=(host, asked), name=f"dfs name {host}", daemon=True)
+            thread = threading.Thread(target=self._run_lookup, args=(host, asked), name=f"dfs name {host}", daemon=True)
             try:
                 thread.start()
             except RuntimeError:  # out of threads
-                self._answer(host, asked)
+                self._run_lookup(host, asked)
         elif known:
             asked = None  # an earlier caller is already waiting for the refresh
         return self._in_order(host, known), asked
 
-    def _answer(self, host: str, asked: Future[ResolvedAddresses]) -> None:
+    def _run_lookup(self, host: str, asked: Future[ResolvedAddresses]) -> None:
         """Run a lookup without a timeout, cache the result and complete the future."""
         addresses: ResolvedAddresses = ()
         failure: Exception | None = None
@@ -141,7 +141,7 @@ class Resolver:
                 self._failed_s.clear()
             if addresses:
                 self._known[host] = addresses, self._clock.monotonic()
-            self._asked.pop(host, None)
+            self._lookups.pop(host, None)
         if failure is None:
             asked.set_result(addresses)
         else:

@@ -14,8 +14,8 @@ suffice.
 
 Nodes at feature level 1 use the old hello: the first 40 bytes with a different magic number, and proofs that are not
 bound to an endpoint. An acceptor replies in the format it received. A node that does not recognize a hello closes the
-connection silently, so the initiator reconnects with the other format. `Hellos` caches the result, so that a rolling
-upgrade does not cost an extra connection per call.
+connection silently, so the initiator reconnects with the other format. `HelloFormats` caches the result, so that a
+rolling upgrade does not cost an extra connection per call.
 
 Until the upgrade is finished, any node may be rolled back, so an address that accepted the new hello may later accept
 only the old one. Masters know when the upgrade is finished and old clients are to be rejected (`is_upgraded`), and
@@ -282,7 +282,7 @@ class Handshake:
 OLD_HELLO_S: Final = 60.0  # how long to try the old hello first at an address that required it
 
 
-class Hellos:
+class HelloFormats:
     """Tracks which hello format to send to each address, and whether the old format is still accepted.
 
     All connections that use one key share an instance. It is thread-safe, because each update is a single operation.

@@ -137,7 +137,7 @@ def name_error(address: str, error: OSError | UnicodeError) -> DfsError:
     return connect_error(address, error)
 
 
-def share_s(seconds: float, count: int) -> float:
+def connect_timeout_s(seconds: float, count: int) -> float:
     """Return the connect timeout for the next of `count` addresses that share `seconds`."""
     return seconds if count == 1 else min(seconds / count, CONNECT_ATTEMPT_S)
 
@@ -272,7 +272,7 @@ class LateAddresses:
         if self._is_late:
             log.info("address_ready", waited_s=round(time.monotonic() - self._began_s, 1))
         for host, address in self._hosts.items():
-            if found := loopback_behind(host):
+            if found := loopback_address_of(host):
                 self._on_loopback.append(address)
                 effect = "other machines cannot reach this node"
                 advice = "in /etc/hosts (Debian's installer writes 127.0.1.1); this node then restarts automatically"
@@ -283,7 +283,7 @@ class LateAddresses:
     def have_moved(self) -> bool:
         """Return whether a host name that resolved to loopback now resolves to another local address."""
         for address in self._on_loopback:
-            if not loopback_behind(split_bind_address(address)[0]) and _can_bind(address, NAME_WAIT_S):
+            if not loopback_address_of(split_bind_address(address)[0]) and _can_bind(address, NAME_WAIT_S):
                 log.info("address_moved", address=address, action="restarting to listen on the new address")
                 return True
         return False
@@ -298,7 +298,7 @@ class LateAddresses:
             )
 
 
-def loopback_behind(host: str) -> str:
+def loopback_address_of(host: str) -> str:
     """Return the loopback address to which a host name other than localhost resolves, or "" if it does not."""
     if not is_name(host) or "localhost" in host.lower():
         return ""

@@ -24,7 +24,15 @@ from dfs.clock import Deadline
 from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
 from dfs.net.resolver import NAMES
-from dfs.net.sockets import connect_error, endpoint_text, is_self_connected, lost_error, resolve_address, share_s, tune
+from dfs.net.sockets import (
+    connect_error,
+    connect_timeout_s,
+    endpoint_text,
+    is_self_connected,
+    lost_error,
+    resolve_address,
+    tune,
+)
 
 KERNEL_WAIT_MAX_S: Final = 1.0  # the longest single wait in the kernel before the deadline is checked again
 KERNEL_WAIT_MIN_S: Final = 0.001  # a socket timeout of 0 would mean no timeout
@@ -83,7 +91,7 @@ class SocketStream:
                 continue
             try:
                 tune(sock, is_bulk=is_bulk)
-                sock.settimeout(share_s(deadline.check(f"connecting to {address}"), left))
+                sock.settimeout(connect_timeout_s(deadline.check(f"connecting to {address}"), left))
                 sock.connect(resolved.at(port))
                 if is_self_connected(sock):
                     raise ConnectionRefusedError

@@ -20,12 +20,12 @@ from dfs.net.aio_server import AioServer, RequestContext
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import Done, Message, Ping
 from dfs.net.resolver import NAMES, ResolvedAddress, ResolvedAddresses, look_up
-from dfs.net.sockets import LateAddresses, loopback_behind
+from dfs.net.sockets import LateAddresses, loopback_address_of
 from dfs.net.stream import SocketStream
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 TIMEOUT_S = 20.0
-SILENT, GOOD = "127.0.0.2", "127.0.0.3"
+UNRESPONSIVE, GOOD = "127.0.0.2", "127.0.0.3"
 
 
 def logged(caplog: pytest.LogCaptureFixture) -> str:
@@ -58,29 +58,29 @@ def known(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, ResolvedAddress
 def port() -> Iterator[int]:
     """Return a port that is unresponsive at the first address, because its backlog is full, and free at the second."""
     with contextlib.ExitStack() as stack:
-        silent = stack.enter_context(socket.socket())
-        silent.bind((SILENT, 0))
-        silent.listen(0)
+        unresponsive = stack.enter_context(socket.socket())
+        unresponsive.bind((UNRESPONSIVE, 0))
+        unresponsive.listen(0)
         for _ in range(3):
             caller = stack.enter_context(socket.socket())
             caller.setblocking(False)
-            caller.connect_ex(silent.getsockname())
-        yield silent.getsockname()[1]
+            caller.connect_ex(unresponsive.getsockname())
+        yield unresponsive.getsockname()[1]
 
 
 def test_unresponsive_first_address_falls_back_to_the_second(
     known: dict[str, ResolvedAddresses | Exception], port: int
 ) -> None:
-    known["peer"] = addresses(SILENT, GOOD)
+    known["peer"] = addresses(UNRESPONSIVE, GOOD)
     with socket.create_server((GOOD, port)):
         SocketStream.connect(f"peer:{port}", Deadline.after(2.0), is_bulk=False).close()
-        assert [resolved.host for resolved in NAMES.resolve("peer", TIMEOUT_S)] == [GOOD, SILENT]
+        assert [resolved.host for resolved in NAMES.resolve("peer", TIMEOUT_S)] == [GOOD, UNRESPONSIVE]
 
 
 def test_unresponsive_first_address_falls_back_with_asyncio(
     known: dict[str, ResolvedAddresses | Exception], port: int
 ) -> None:
-    known["peer"] = addresses(SILENT, GOOD)
+    known["peer"] = addresses(UNRESPONSIVE, GOOD)
 
     async def answer(_message: Message, _context: RequestContext) -> Message:
         return Done()
@@ -129,7 +129,7 @@ def test_own_name_on_loopback_logs_a_warning(
     assert LateAddresses(["node1:0"]).are_ready()
     assert "127.0.1.1" in logged(caplog)
     assert "/etc/hosts" in logged(caplog)
-    assert [loopback_behind(host) for host in ("localhost", "127.0.0.1", "::1")] == ["", "", ""]
+    assert [loopback_address_of(host) for host in ("localhost", "127.0.0.1", "::1")] == ["", "", ""]
 
 
 def test_move_away_from_loopback_is_detected_once_the_address_is_local(
@@ -144,7 +144,9 @@ def test_move_away_from_loopback_is_detected_once_the_address_is_local(
     assert not late.have_moved(), "this machine has no such address yet"
     NAMES.forget()
     known["node1"] = addresses(GOOD)
-    monkeypatch.setattr(sockets, "loopback_behind", lambda _host: "")  # treat GOOD as an externally reachable address
+    monkeypatch.setattr(
+        sockets, "loopback_address_of", lambda _host: ""
+    )  # treat GOOD as an externally reachable address
     assert late.have_moved()
 
 

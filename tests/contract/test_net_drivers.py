@@ -313,8 +313,8 @@ def test_refused_connection_error_names_the_address(connect: Connect) -> None:
 
 
 def test_connect_to_an_unresponsive_peer_times_out(connect: Connect) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(DeadlineExceeded):
-        connect(f"127.0.0.1:{silent.getsockname()[1]}", KEY, Deadline.after(0.2))
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive, pytest.raises(DeadlineExceeded):
+        connect(f"127.0.0.1:{unresponsive.getsockname()[1]}", KEY, Deadline.after(0.2))
 
 
 def test_connect_to_another_service_is_a_protocol_error(connect: Connect) -> None:
@@ -357,7 +357,7 @@ def initiator(endpoint: str, key: ClusterKey = KEY, *, is_old: bool = False) -> 
     return Handshake(Role.INITIATOR, key.handshake_key, key.cluster, nonce, endpoints=endpoints, is_old=is_old)
 
 
-def proved(sock: socket.socket, handshake: Handshake) -> bytes:
+def handshake_proof(sock: socket.socket, handshake: Handshake) -> bytes:
     """Exchange hellos and return the initiator's proof without sending it."""
     sock.sendall(handshake.start())
     proof = b""
@@ -369,7 +369,7 @@ def proved(sock: socket.socket, handshake: Handshake) -> bytes:
 def authenticated_raw(address: str) -> socket.socket:
     """Return a raw socket that has completed the handshake."""
     sock = raw(address)
-    sock.sendall(proved(sock, initiator(endpoint(sock))))
+    sock.sendall(handshake_proof(sock, initiator(endpoint(sock))))
     return sock
 
 
@@ -547,7 +547,7 @@ def test_frames_sent_with_the_proof_are_served(server: Server) -> None:
     """The initiator may send requests together with its proof, without another round trip."""
     sock = raw(server.address)
     with sock:
-        proof = proved(sock, initiator(endpoint(sock)))
+        proof = handshake_proof(sock, initiator(endpoint(sock)))
         sock.sendall(proof + encode_frame(Ping.type_code, encode(Ping()), request_id=5))
         expected = encode_frame(Pong.type_code, encode(Pong("n1", "test", "1")), request_id=5)
         answer = sock.recv(len(expected), socket.MSG_WAITALL)

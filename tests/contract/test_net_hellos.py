@@ -41,7 +41,7 @@ Serve = Callable[[ClusterKey], AbstractContextManager[str]]
 
 
 def new_key() -> ClusterKey:
-    """Return a key with its own `Hellos` state, as a separate process would have."""
+    """Return a key with its own `HelloFormats` state, as a separate process would have."""
     return ClusterKey.from_secret(SECRET, "demo")
 
 

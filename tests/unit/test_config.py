@@ -35,7 +35,7 @@ def changed(old: str, new: str) -> str:
     return DEFAULT.replace(old, new, 1)
 
 
-def complaint(text: str) -> str:
+def error_of(text: str) -> str:
     with pytest.raises(ConfigError) as caught:
         parse_config(text, SOURCE)
     return caught.value.message
@@ -144,7 +144,7 @@ def test_several_data_directories_are_read_from_one_line_or_several() -> None:
     ],
 )
 def test_error_names_file_section_key_and_remedy(old: str, new: str, words: tuple[str, ...]) -> None:
-    message = complaint(changed(old, new))
+    message = error_of(changed(old, new))
     assert message.startswith(f"{SOURCE}: ")
     assert "\n" not in message
     for word in words:
@@ -152,12 +152,12 @@ def test_error_names_file_section_key_and_remedy(old: str, new: str, words: tupl
 
 
 def test_cluster_without_masters_is_refused() -> None:
-    assert "no sections [master:NAME]" in complaint("[cluster]\nname=x\nsecret_file=s\nrun_dir=r\n")
+    assert "no sections [master:NAME]" in error_of("[cluster]\nname=x\nsecret_file=s\nrun_dir=r\n")
 
 
 def test_unreachable_replicas_min_is_rejected() -> None:
     head, _, _ = DEFAULT.partition("[chunk:c2]")
-    assert "can never be reached" in complaint(head.replace("# replicas_min = 2", "replicas_min = 2"))
+    assert "can never be reached" in error_of(head.replace("# replicas_min = 2", "replicas_min = 2"))
 
 
 def test_replicas_min_defaults_to_automatic() -> None:

@@ -145,8 +145,8 @@ def test_chunks_are_counted_by_live_replicas() -> None:
         await trio.store("/five", 10, replication=5)
         await trio.store("/two", 3 * MIB, replication=2)
         page = master_page(trio, "m1")
-        told = [page[f"dfs_chunks_by_live_replicas{{replicas={count}}}"] for count in ("0", "1", "2", "3+")]
-        assert told == [0, 0, 3, 1]
+        reported = [page[f"dfs_chunks_by_live_replicas{{replicas={count}}}"] for count in ("0", "1", "2", "3+")]
+        assert reported == [0, 0, 3, 1]
 
     asyncio.run(test())
 
@@ -237,15 +237,15 @@ def test_unexpected_errors_are_counted_by_event() -> None:
 
 def test_every_catch_all_handler_counts_the_error() -> None:
     """Every `except Exception` in the chunk server calls `log.exception`, which increments the counter."""
-    roots, silent = 0, []
+    roots, uncounted = 0, []
     for path in sorted((ROOT / "dfs" / "chunk").rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ExceptHandler) and isinstance(node.type, ast.Name) and node.type.id == "Exception":
                 roots += 1
                 calls = [call.func for call in ast.walk(node) if isinstance(call, ast.Call)]
                 if not any(isinstance(call, ast.Attribute) and call.attr == "exception" for call in calls):
-                    silent.append(f"{path}:{node.lineno}")
-    assert silent == []
+                    uncounted.append(f"{path}:{node.lineno}")
+    assert uncounted == []
     assert roots >= 7, "the threads of a chunk server"
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dfs.net.resolver import FRESH_S, ResolvedAddress, ResolvedAddresses, Resolver
+from dfs.net.resolver import CACHE_TTL_S, ResolvedAddress, ResolvedAddresses, Resolver
 from dfs.testing.clock import FakeClock
 
 TIMEOUT_S = 20.0
@@ -70,7 +70,7 @@ def test_stale_result_is_used_while_dns_hangs_or_fails(ask: Ask) -> None:
     service, clock = Service(), FakeClock()
     names = Resolver(service.look_up, clock)
     good = ask(names, TIMEOUT_S)
-    clock.advance(FRESH_S)
+    clock.advance(CACHE_TTL_S)
     service.failure = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
     assert ask(names, TIMEOUT_S) == good
     service.is_quick.clear()
@@ -83,7 +83,7 @@ def test_changed_address_is_picked_up(ask: Ask) -> None:
     names = Resolver(service.look_up, clock)
     ask(names, TIMEOUT_S)
     service.addresses = (resolved("192.0.2.9"),)
-    clock.advance(FRESH_S)
+    clock.advance(CACHE_TTL_S)
     assert ask(names, TIMEOUT_S) == service.addresses
 
 

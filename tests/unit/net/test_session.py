@@ -60,7 +60,7 @@ def feed(side: Handshake, data: bytes) -> bytes:
     return output
 
 
-def shake(first: Handshake, second: Handshake) -> None:
+def run_handshake(first: Handshake, second: Handshake) -> None:
     feed(second, feed(first, feed(second, first.start())))
 
 
@@ -68,7 +68,7 @@ def test_both_sides_with_the_same_secret_finish() -> None:
     first, second = initiator(), acceptor()
     assert (first.start(), second.start()) == (first.start(), b"")
     assert (first.is_done, second.is_done) == (False, False)
-    shake(first, second)
+    run_handshake(first, second)
     assert (first.is_done, second.is_done) == (True, True)
     assert first.version == second.version == 1
 
@@ -130,8 +130,8 @@ def test_acceptors_proof_reflected_as_the_initiators_is_refused() -> None:
     own_proofs = [challenge[at : at + PROOF_SIZE] for at in range(HELLO_SIZE, ANSWER_SIZE, PROOF_SIZE)]
     relayed = bytearray(challenge[:HELLO_SIZE])
     relayed[6] = Role.INITIATOR  # the server's challenge, sent back on the second connection
-    told = feed(oracle, bytes(relayed))
-    oracle_proofs = [told[at : at + PROOF_SIZE] for at in range(HELLO_SIZE, ANSWER_SIZE, PROOF_SIZE)]
+    reported = feed(oracle, bytes(relayed))
+    oracle_proofs = [reported[at : at + PROOF_SIZE] for at in range(HELLO_SIZE, ANSWER_SIZE, PROOF_SIZE)]
     for stolen in (*own_proofs, *oracle_proofs):
         victim = acceptor(nonce=2)
         assert feed(victim, hello) == challenge
@@ -189,7 +189,7 @@ def test_random_bytes_are_rejected(data: bytes, is_old: bool) -> None:
 
 def test_newest_common_version_is_chosen() -> None:
     first, second = initiator(versions=(1, 3)), acceptor(versions=(2, 5))
-    shake(first, second)
+    run_handshake(first, second)
     assert (first.version, second.version) == (3, 3)
 
 
@@ -242,7 +242,7 @@ def test_nonce_of_the_wrong_size_raises() -> None:
 )
 def test_one_matching_endpoint_name_is_enough(dialled: tuple[str, str]) -> None:
     first, second = initiator(endpoints=dialled), acceptor()
-    shake(first, second)
+    run_handshake(first, second)
     assert (first.is_done, second.is_done) == (True, True)
 
 
@@ -281,7 +281,7 @@ def test_unbound_proof_alone_is_rejected() -> None:
 def test_old_initiator_is_served_until_the_upgrade_is_finished() -> None:
     first, second = initiator(is_old=True), acceptor()
     assert len(first.start()) == OLD_HELLO_SIZE
-    shake(first, second)
+    run_handshake(first, second)
     assert (first.is_done, second.is_done, first.rejects_old_hello) == (True, True, False)
 
 
@@ -303,16 +303,16 @@ def test_old_initiators_proof_is_rejected_after_the_upgrade() -> None:
 
 def test_acceptor_announces_that_it_rejects_the_old_hello() -> None:
     first, second = initiator(), acceptor(accepts_old=False)
-    shake(first, second)
+    run_handshake(first, second)
     assert first.rejects_old_hello
 
 
 def test_silent_close_suggests_retrying_with_the_other_hello() -> None:
-    silent, answered = initiator(), initiator()
-    silent.end_of_stream("host:1")
+    unresponsive, answered = initiator(), initiator()
+    unresponsive.end_of_stream("host:1")
     feed(answered, feed(acceptor(), answered.start()))
     answered.end_of_stream("host:1")
-    assert (silent.may_know_other_hello, answered.may_know_other_hello) == (True, False)
+    assert (unresponsive.may_know_other_hello, answered.may_know_other_hello) == (True, False)
 
 
 def test_hello_format_cannot_be_changed_in_transit() -> None:
@@ -364,5 +364,5 @@ def test_old_and_new_hellos_negotiate_the_same_frame_version() -> None:
         first, second = initiator(is_old=is_old), acceptor(accepts_old=accepts_old)
         if is_old and not accepts_old:
             continue
-        shake(first, second)
+        run_handshake(first, second)
         assert first.version == second.version == 1

@@ -22,12 +22,14 @@ TIMEOUT_S = 20.0
 def daemon(tmp_path: Path) -> Iterator[ProcessMark]:
     """A process started the way `dfs up` starts m1."""
     log = tmp_path / "m1.log"
-    mark = spawn([sys.executable, "-c", "import time; time.sleep(60)"], {FILE_VARIABLE: str(log)}, log)
-    wait_until(lambda: os.getsid(mark.pid) == mark.pid, TIMEOUT_S, "it leads a session")  # setsid may follow spawn
+    identity = spawn([sys.executable, "-c", "import time; time.sleep(60)"], {FILE_VARIABLE: str(log)}, log)
+    wait_until(
+        lambda: os.getsid(identity.pid) == identity.pid, TIMEOUT_S, "it leads a session"
+    )  # setsid may follow spawn
     process._spawned.cache_clear()
-    yield mark
-    mark.send(signal.SIGKILL)
-    assert mark.wait_ended(TIMEOUT_S)
+    yield identity
+    identity.send(signal.SIGKILL)
+    assert identity.wait_ended(TIMEOUT_S)
 
 
 def test_pid_file_holds_only_the_pid_and_round_trips(daemon: ProcessMark, tmp_path: Path) -> None:
