@@ -317,6 +317,6 @@ def test_links_survive_export_and_import_and_pass_fsck(tmp_path: Path) -> None:
             client.delete("/d/a")
             assert content(client, os.fsdecode(b"/d/caf\xe9")) == data + b"more"
             assert content(client, "/d/.snapshot/s/a") == data
-        for arguments in (("fsck", "/"), ("explain", "/outside")):
-            done = cluster.run_cli(*arguments)
-            assert done.returncode == 0, done
+        assert b"It has 2 hard links" in cluster.run_cli("explain", "/outside").stdout
+        summary = json.loads(cluster.run_cli("fsck", "--json", "/").stdout)["summary"]
+        assert (summary["is_healthy"], summary["file_count"]) == (True, 2)

@@ -109,6 +109,19 @@ def test_pipes_get_the_original_bytes_and_json_stays_valid(
     assert len(list(client.list("/filtered"))) == 3
 
 
+def test_snapshots_and_headers_accept_any_bytes(dfs: Dfs) -> None:
+    name = os.fsdecode(b"caf\xe9")
+    dfs("mkdir", "/d")
+    dfs("touch", f"/d/{name}", "/d/other")
+    assert b"==> /d/caf\xe9 <==" in dfs("head", "/d/*")
+    dfs("snapshot", "create", "/d", name)
+    dfs("rm", f"/d/{name}")
+    assert dfs("snapshot", "diff", "/d", name) == b"-  caf\xe9\n"
+    dfs("snapshot", "restore", "--no-safety", "/d", name, name)
+    assert dfs("snapshot", "diff", "/d", name) == b""
+    dfs("snapshot", "rm", "/d", name)
+
+
 def test_link_targets_keep_their_bytes(dfs: Dfs, level: int, tree: dict[Path, bytes]) -> None:
     if level < 2:
         pytest.skip("feature level 1 has no symbolic links")

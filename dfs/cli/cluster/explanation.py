@@ -69,6 +69,8 @@ def explain_file(status: FileStatus, groups: Sequence[Group], facts: Facts) -> l
     changed = _ago(facts.report.now_ms - status.mtime_ms)
     wanted = f"Each chunk should have {count_text(status.replication, 'replica')} ({default})."
     lines = [f"{shown} is a file of {size_text(status.size)} in {count}, last changed {changed}. {wanted}"]
+    if status.link_count > 1:
+        lines.append(f"It has {status.link_count} hard links, which all share these chunks.")
     for group in groups:
         numbers = _numbers(group.numbers, total)
         lines += ["", f"{numbers} ({size_text(group.size)}): {_placement_text(group)}"]
@@ -300,7 +302,7 @@ def explain_absent(path: str, trashed: Sequence[TrashEntry], facts: Facts) -> li
         why = (
             "If it existed, it was removed with --skip-trash, expired from the trash, or was overwritten. It"
             f" cannot be restored; its chunks are deleted from disk {grace} after their"
-            f" release.{garbage if count else ''}"
+            f" release.{garbage if count else ''} If the file had other hard links, it still exists under those names."
         )
         return [f"{shown} does not exist and is not in the trash.", why]
     lines = [f"{shown} does not exist."]

@@ -17,6 +17,7 @@ from dfs.cli.operands import REMOTE, Operand, operands
 from dfs.cli.quantities import Seconds, Size, parse_size
 from dfs.errors import Conflict, IsADirectory
 from dfs.net.parts import Kind
+from dfs.paths import encode_name
 
 FIRST_READ_SIZE: Final = 256 * 1024  # enough for `head` of a typical text file
 BACKWARD_READ_SIZE: Final = 64 * 1024  # size of the first backward read of `tail`; doubles with each read
@@ -54,7 +55,7 @@ def _with_headers(cli: Cli, paths: tuple[str, ...], failures: Failures, quiet: b
     found = list(operands(cli, paths, failures))
     for index, operand in enumerate(found):
         if len(found) > 1 and not quiet:
-            sys.stdout.buffer.write(f"{chr(10) * (index > 0)}==> {operand.shown} <==\n".encode())
+            sys.stdout.buffer.write(encode_name(f"{chr(10) * (index > 0)}==> {operand.shown} <==\n"))
         yield operand
 
 

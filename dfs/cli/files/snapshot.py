@@ -14,6 +14,7 @@ from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, p
 from dfs.cli.operands import REMOTE
 from dfs.client.snapshots import Change, ChangeKind
 from dfs.net.parts import Kind, SnapshotStatus
+from dfs.paths import from_local
 
 _SIGNS: Final = {ChangeKind.CREATED: "+", ChangeKind.DELETED: "-", ChangeKind.MODIFIED: "M", ChangeKind.RENAMED: "R"}
 
@@ -37,7 +38,7 @@ def _snapshot_json(snapshot: SnapshotStatus) -> dict[str, Any]:
 
 @snapshot_command.command("create", cls=Command)
 @click.argument("directory", type=REMOTE)
-@click.argument("name", required=False)
+@click.argument("name", type=from_local, required=False)
 @json_option
 @pass_cli
 def snapshot_create(cli: Cli, directory: str, name: str | None, as_json: bool) -> None:
@@ -78,8 +79,8 @@ def snapshot_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> 
 
 @snapshot_command.command("diff", cls=Command)
 @click.argument("directory", type=REMOTE)
-@click.argument("old")
-@click.argument("new", required=False)
+@click.argument("old", type=from_local)
+@click.argument("new", type=from_local, required=False)
 @json_option
 @pass_cli
 def snapshot_diff(cli: Cli, directory: str, old: str, new: str | None, as_json: bool) -> None:
@@ -104,8 +105,8 @@ def _change_json(change: Change) -> dict[str, Any]:
 
 @snapshot_command.command("restore", cls=Command)
 @click.argument("directory", type=REMOTE)
-@click.argument("name")
-@click.argument("inner", required=False, metavar="[PATH]")
+@click.argument("name", type=from_local)
+@click.argument("inner", type=from_local, required=False, metavar="[PATH]")
 @click.option("--no-safety", is_flag=True, help="Do not snapshot the current state first; it is lost.")
 @pass_cli
 def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_safety: bool) -> None:
@@ -122,7 +123,7 @@ def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_
 
 @snapshot_command.command("rm", cls=Command)
 @click.argument("directory", type=REMOTE)
-@click.argument("names", nargs=-1, required=True)
+@click.argument("names", type=from_local, nargs=-1, required=True)
 @pass_cli
 def snapshot_rm(cli: Cli, directory: str, names: tuple[str, ...]) -> None:
     """Permanently delete the snapshots NAMES of DIRECTORY and release data that only they reference."""
