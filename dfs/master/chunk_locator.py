@@ -84,7 +84,9 @@ def _located_file(
     path: str, node: Node, extents: tuple[parts.NewExtent, ...], *, is_partial: bool
 ) -> parts.LocatedFile:
     attributes = node.attributes
-    rest = attributes.mode, attributes.uid, attributes.gid, node.mtime_us, attributes.link
+    link_count = 1 if isinstance(node, Directory) else node.link_count
+    since_level_3 = node.inode, link_count, node.mtime_rest_ns
+    rest = attributes.mode, attributes.uid, attributes.gid, node.mtime_us, attributes.link, *since_level_3
     if isinstance(node, Directory):
         return parts.LocatedFile(path, parts.Kind.DIRECTORY, node.size, node.mtime_ms, 0, 0, (), False, *rest)
     is_partial |= not attributes.is_regular  # older clients then fetch the target of the symlink
