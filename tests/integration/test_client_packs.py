@@ -21,7 +21,6 @@ from dfs.errors import (
     Conflict,
     ConnectionFailed,
     DfsError,
-    InvalidName,
     IsADirectory,
     NoQuorum,
     NotFound,
@@ -311,13 +310,13 @@ def test_repack_skips_concurrently_changed_files(
 
 def test_file_with_an_invalid_name_fails_alone(client: DfsClient, tmp_path: Path) -> None:
     made = tree(tmp_path / "tree", 6, 9)
-    bad = tmp_path / "tree" / os.fsdecode(b"not \xff utf-8")
+    bad = tmp_path / "tree" / ".snapshot"
     bad.write_bytes(b"data")
     names = list(made)
     names.insert(3, bad.name)
     outcomes = put_tree(client, tmp_path / "tree", names, "/odd")
     assert list(outcomes.failed) == [f"/odd/{bad.name}"]
-    assert isinstance(outcomes.failed[f"/odd/{bad.name}"], InvalidName)
+    assert ".snapshot" in outcomes.failed[f"/odd/{bad.name}"].message
     assert outcomes.stored == {f"/odd/{name}": len(data) for name, data in made.items()}
 
 

@@ -88,7 +88,7 @@ def test_all_common_path_and_content_types_are_accepted(client: DfsClient, tmp_p
         lambda client: client.get("/", io.StringIO()),
         lambda client: client.get("/", 7),
         lambda client: client.stat(7),
-        lambda client: client.stat(b"/\xff"),
+        lambda client: client.stat("/\ud800"),
         lambda _: DfsClient("cluster.ini"),  # type: ignore[arg-type]
     ],
 )

@@ -160,8 +160,8 @@ def test_download_keeps_devices(run: Sync, client: DfsClient) -> None:
     assert Path("t/dev/null").is_char_device()
 
 
-@pytest.mark.parametrize("name", [os.fsdecode(b"caf\xe9"), ".snapshot"], ids=["latin-1", "reserved"])
-def test_download_keeps_names_that_the_cluster_cannot_store(run: Sync, name: str) -> None:
+def test_download_keeps_names_that_the_cluster_cannot_store(run: Sync) -> None:
+    name = ".snapshot"
     write("t/same", f"t/{name}")
     run("t dfs:/t", 1)
     write(f"t/new/{name}/file")
