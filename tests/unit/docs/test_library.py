@@ -14,6 +14,7 @@ from dfs.client.appender import Appender
 from dfs.client.attributes import AttributeCalls
 from dfs.client.inspection import Inspection, NodeAnswer
 from dfs.client.locks import LockCalls
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.open_file import DfsFile
 from dfs.client.packs import PackEvents, PackItem
 from dfs.client.quotas import Quotas
@@ -31,7 +32,7 @@ DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "library.md"
 BEGIN, END = "<!-- reference: generated -->\n", "<!-- end of reference -->"
 CLASSES: dict[str, tuple[type, ...]] = {
     "Connect": (ClusterAccess, ReadRules),
-    "Files and directories": (DfsClient, LockCalls, AttributeCalls, NewAttributes),
+    "Files and directories": (DfsClient, NamespaceCalls, LockCalls, AttributeCalls, NewAttributes),
     "Objects returned by the client": (DfsFile, DfsWriter, Transaction, Appender, Snapshots, Quotas),
     "Argument and result types": (
         *(FileStatus, FileChecksum, TrashEntry, SnapshotStatus, Change, QuotaStatus, ReadCounts, RepackReport),
