@@ -64,7 +64,8 @@ def test_ln_behaves_like_coreutils(client: DfsClient, run: Run) -> None:
     run("ln", "-sf", "one", "/ln/two")
     run("ln", "-s", "../gone/three", "/four", "/ln")
     assert [client.readlink(f"/ln/{name}") for name in ("two", "three", "four")] == ["one", "../gone/three", "/four"]
-    assert "hard links" in run("ln", "/ln/one", "/ln/five", code=2)
+    run("ln", "/ln/one", "/ln/five")
+    assert client.stat("/ln/five").inode == client.stat("/ln/one").inode
     assert "a link to itself" in run("ln", "-sf", "/ln/one", "/ln", code=1)
     client.symlink("ln", "/lane")
     assert "a link to itself" in run("ln", "-sf", "/ln/one", "/lane/one", code=1)

@@ -219,9 +219,9 @@ def test_a_large_file_that_grows_after_it_was_listed_arrives_whole(
     client.put(DATA, "/t/big", parents=True)
     send = Download.send
 
-    def grown(direction: Download, path: str, size: int) -> None:
+    def grown(direction: Download, path: str, size: int) -> int:
         client.append(b"more", "/t/big")
-        send(direction, path, size)
+        return send(direction, path, size)
 
     monkeypatch.setattr(Download, "send", grown)
     assert sync(Download, client, tmp_path / "t", part_size=PART) == 1
