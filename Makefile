@@ -65,7 +65,7 @@ bench: $(VENV)/.run ## benchmark dfs against cp, the disk and the network: QUICK
 	@$(BIN)/python -m bench $(if $(QUICK),--preset quick) $(if $(ONLY),--only $(ONLY)) \
 		$(if $(AGAINST),--against $(AGAINST)) $(if $(PAIR),--pair $(PAIR)) $(ARGS)
 
-performance: $(VENV)/.run ## regenerate docs/reference/performance.md on a quiet machine, as root (20 minutes; QUICK=1)
+performance: $(VENV)/.run ## regenerate docs/reference/performance.md on an idle machine, as root (6 minutes)
 	@$(INSTALL) -e '.[bench]'
 	@$(BIN)/python -m bench $(if $(QUICK),--preset quick) --page $(or $(PAGE),docs/reference/performance.md) $(ARGS)
 
