@@ -39,6 +39,7 @@ class IndexBuild:
         self.queue = deque(queue)  # inodes of directories
         self.after = after  # the last name that was indexed in the first directory of the queue
         self.trash_id = trash_id
+        self._budget = 0  # what is left of the current step
         namespace.adopt = self.adopt
 
     def adopt(self, parent: Directory, name: str, node: Node) -> None:
@@ -67,6 +68,7 @@ class IndexBuild:
             self._index.remove(inode, parent, resolved.name)
             self._index.add(inode, RETIRED, "")
             self._add(parent, resolved.name, node)
+            self._budget -= _SLOW_COST + (len(node.entries) if isinstance(node, Directory) else 0)
             for name, child in node.entries.items() if isinstance(node, Directory) else ():
                 if self._index.has(child.inode, inode, name):
                     self._index.remove(child.inode, inode, name)
@@ -74,14 +76,15 @@ class IndexBuild:
 
     def step(self) -> bool:
         """Index up to about `STEP_MAX` entries; return whether the index is complete."""
-        budget = STEP_MAX
-        while budget > 0:
+        self._budget = STEP_MAX
+        while self._budget > 0:
             if self.queue:
-                budget -= self._scan_page()
+                cost = self._scan_page()  # renumbering charges the budget too
+                self._budget -= cost
             elif (trash_id := self._namespace.trash.next_after(self.trash_id)) is not None:
                 self.trash_id = trash_id
                 self._namespace.force(trash_path(trash_id))
-                budget -= _SLOW_COST
+                self._budget -= _SLOW_COST
             else:
                 self._namespace.adopt = None
                 return True

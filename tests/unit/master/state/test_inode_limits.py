@@ -7,8 +7,9 @@ import pytest
 from dfs.errors import InvalidName, LimitExceeded, Overloaded
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.ids import ChunkHandle
-from dfs.master.state import content_commands, extents, restore, sharing
-from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, RaiseLevel
+from dfs.master.raft_state import MasterState
+from dfs.master.state import content_commands, extents, index_build, restore, sharing
+from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, RaiseLevel
 from dfs.master.state.inodes import InodeIndex
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, CallId, NewExtent, PackedFile
@@ -195,6 +196,24 @@ def test_directories_of_many_links_are_unshared_over_several_commands(way, monke
     master.do(m.Truncate, "/backups/0/f", 1)
     master.serve(60)
     assert (master.stat("/backups/11/f").size, master.stat("/backups/11/f").link_count) == (1, 12)
+
+
+def test_migration_step_counts_the_entries_of_renumbered_directories(monkeypatch):
+    master = Master(LEVEL_ATTRIBUTES)
+    files = tuple(PackedFile(f"/d/{directory}/{name}", ()) for directory in range(10) for name in range(100))
+    master.do(m.CommitMany, (), files, 1, False, True)
+    master.do(m.CreateSnapshot, "/", "s")
+    master.do(m.Rename, "/d", "/aside")
+    master.do(m.RestoreSnapshot, "/", "s", "d")
+    monkeypatch.setattr(index_build, "STEP_MAX", 150)
+    monkeypatch.setattr(master.state, "check_invariants", lambda: None)
+    lookups = count_calls(monkeypatch, InodeIndex, "has")
+    master.apply(RaiseLevel(LEVEL))
+    while not master.state.is_indexed:
+        assert len(lookups) < 500
+        lookups.clear()
+        master.apply(ExpireTrash(0))
+    MasterState.check_invariants(master.state)
 
 
 def test_keep_open_and_stat_by_inode_do_not_resolve_every_link(monkeypatch):
