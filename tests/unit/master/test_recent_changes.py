@@ -94,4 +94,6 @@ def test_every_mutation_says_what_it_changed() -> None:
     locks = {m.LockFile, m.UnlockFile, m.KeepLocks}  # they change nothing that clients cache
     assert changed_paths(m.KeepLocks(call, b"")) == ()
     named = {m.Rename, m.Copy, m.Concat, m.CommitMany, m.CommitTogether, m.EmptyTrash, *locks}
-    assert all("path" in kind.__struct_fields__ for kind in MUTATIONS - named)
+    for kind in (m.Exchange, m.Link):
+        assert changed_paths(kind(CallId(OTHER, 1, 1), "/a", "/b")) == ("/a", "/b")
+    assert all("path" in kind.__struct_fields__ for kind in MUTATIONS - named - {m.Exchange, m.Link})

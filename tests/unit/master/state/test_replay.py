@@ -31,9 +31,10 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import AppenderState, CallId
 from tests.support.doubles.naive_snapshots import NaiveWholeState
-from tests.support.doubles.state_commands import KEEP_MS, SERVERS, SESSIONS, Chooser
+from tests.support.doubles.state_chooser import StateChooser
+from tests.support.doubles.state_commands import KEEP_MS, SERVERS, SESSIONS, Chooser, with_present
 
-FILES = {level: Path(__file__).parents[3] / "data" / f"log_level_{level}.msgpack" for level in (1, 2)}
+FILES = {level: Path(__file__).parents[3] / "data" / f"log_level_{level}.msgpack" for level in (1, 2, 3)}
 LOGS, STEPS = 8, 100
 ENTRY_MAX = 2_000  # bytes; larger entries are skipped to keep the files small
 KEPT_RESULTS = 6  # tag of the session table, which contains error text
@@ -117,6 +118,7 @@ def _history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:
     yield now_ms, commands.PutServer(SERVERS[3], "c", "h:2", "")
     yield now_ms, commands.ForgetServer(SERVERS[3])
     yield from ((now_ms, command) for command in (_about_clients(calls) if level > 1 else ()))
+    yield from ((now_ms, command) for command in (_about_inodes(calls) if level > 2 else ()))
     for passed_ms in (10, 10**6, 10**9):
         yield now_ms + passed_ms, commands.ForgetAppenders(10**5, 2)
         yield now_ms + passed_ms, commands.ExpireTrash(3)
@@ -142,11 +144,53 @@ def _about_clients(calls: Iterator[CallId]) -> Iterator[m.Message]:
     yield commands.GiveUpWrites((), 1_500, (3, 5))
 
 
+def _about_inodes(calls: Iterator[CallId]) -> Iterator[m.Message]:
+    """Yield commands for hard links across a restore, and for the lease of the unlinked list."""
+    yield commands.PinInodes(())
+    yield m.MakeDirectory(next(calls), "/linked/inside", parents=True)
+    for name in ("a", "inside/b", "inside/c"):
+        yield m.Link(next(calls), "/appended 1", f"/linked/{name}")
+    yield m.CreateSnapshot(next(calls), "/linked", "s")
+    yield m.Truncate(next(calls), "/linked/a", 100, mtime_ns=7001)
+    yield m.Exchange(next(calls), "/linked/a", "/linked/inside")
+    yield m.RestoreSnapshot(next(calls), "/linked", "s")
+    yield m.Delete(next(calls), "/linked/inside", recursive=True)
+    yield m.Undelete(next(calls), "/linked/inside")
+    yield commands.ExpireLocks(m.HOLDER_SILENCE_MS, 40_000, 1)
+    yield commands.PinInodes(tuple(range(2, 200)))
+    for _ in range(2):
+        yield commands.ExpireLocks(m.HOLDER_SILENCE_MS, 40_000, 1)
+
+
+def _mixed_history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:
+    """Yield (time, command) for random commands of all kinds, starting at the previous level and upgrading midway."""
+    state, now_ms = MasterState(), 1_000
+    chooser = StateChooser(Random(seed), state)
+    fixed: dict[int, m.Message] = {
+        **{number: commands.PutServer(SERVERS[number], "c", "h:1", "rack") for number in range(3)},
+        3: commands.SetOptions(KEEP_MS, 2),
+        4: commands.RaiseLevel(level - 1),
+        STEPS // 2: commands.RaiseLevel(level),
+    }
+    calls = (CallId(SESSIONS[0], number, number) for number in itertools.count(1))
+    for number in range(2 * STEPS):
+        make, _, passed_ms, _ = chooser.mixed()
+        command = fixed.get(number, make)
+        if not isinstance(command, m.Message):
+            command = with_present(state, command(next(calls)))
+        if len(m.encode(command)) <= ENTRY_MAX:
+            now_ms += passed_ms
+            state.apply(now_ms, command)
+            yield now_ms, command
+
+
 def _write(level: int) -> None:
     logs = []
-    for seed in range(LOGS):
+    histories = [_history(seed, level) for seed in range(LOGS)]
+    histories += [_mixed_history(seed, level) for seed in range(LOGS // 2 if level > 2 else 0)]
+    for history in histories:
         state, log = MasterState(), []
-        for now_ms, command in _history(seed, level):
+        for now_ms, command in history:
             entry = commands.encode_command(now_ms, command)
             state.apply_encoded(entry)
             log.append((entry, _digest(state, level)))
