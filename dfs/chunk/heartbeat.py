@@ -355,7 +355,7 @@ class DeletionOrders:
                 self._waiting.pop(handle, None)
 
     def clear(self) -> None:
-        """Drop all pending deletions. A new leader issues its own orders based on a full report."""
+        """Drop all pending deletions. A new leader orders its own after a full replica report."""
         with self._changed:
             self._waiting.clear()
 

@@ -71,14 +71,14 @@ class Replicator:
     # --- threads ------------------------------------------------------------------------------------------
 
     def run_once(self) -> int:
-        """Execute all queued orders, and return the number of chunks copied."""
+        """Execute all queued copy orders, and return the number of chunks copied."""
         count = 0
         while not self._closing.is_set() and (job := self.queue.take()) is not None:
             count += self._perform(job)
         return count
 
     def run(self, stop: threading.Event) -> None:
-        """Execute orders until `stop` is set or the replicator is closed."""
+        """Execute the leader's copy orders until `stop` is set or the replicator is closed."""
         while not (stop.is_set() or self._closing.is_set()):
             if (job := self.queue.take(IDLE_WAIT_S)) is not None:
                 self._perform(job)
@@ -95,7 +95,7 @@ class Replicator:
     # --- one order ----------------------------------------------------------------------------------------
 
     def _perform(self, job: CopyJob) -> bool:
-        """Execute one order and record its result. Return whether a chunk was copied."""
+        """Execute one copy order and record its result. Return whether a chunk was copied."""
         order = job.order
         try:
             was_copied = self._copy(job)
@@ -340,7 +340,7 @@ class CopyQueue:
     # --- the leader's side --------------------------------------------------------------------------------
 
     def add(self, orders: Iterable[CopyReplica]) -> None:
-        """Enqueue orders. A repeated order is not duplicated; it refreshes the sources and token of a queued one."""
+        """Enqueue copy orders. A repeated order only refreshes the sources and token of the queued one."""
         with self._changed:
             for order in orders:
                 self._add(order)

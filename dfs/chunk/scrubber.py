@@ -195,7 +195,7 @@ SIZE_MAX = 4096  # bytes
 
 
 class ScrubPosition(msgspec.Struct):
-    """The persistent state of the scrubber. A lap is one pass. Times are Unix milliseconds; 0 means never."""
+    """The scrubber's persistent state. A lap is one pass over all replicas. Times are Unix ms; 0 means never."""
 
     verified: str = ""  # hex handle of the last replica verified in this pass, or ""
     lap_began_ms: int = 0  # 0 between passes

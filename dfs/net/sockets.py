@@ -138,7 +138,7 @@ def name_error(address: str, error: OSError | UnicodeError) -> DfsError:
 
 
 def connect_timeout_s(seconds: float, count: int) -> float:
-    """Return the connect timeout for the next of `count` addresses that share `seconds`."""
+    """Return the connect timeout for the next of `count` addresses, given `seconds` for all of them."""
     return seconds if count == 1 else min(seconds / count, CONNECT_ATTEMPT_S)
 
 

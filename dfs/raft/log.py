@@ -380,12 +380,12 @@ class RaftLog:
         self._notify_waiters()
 
     def _queue_read(self, read: Waiter) -> None:
-        """Queue a read for the next round. A round that started before the read arrived cannot confirm it."""
+        """Queue a read for the next ReadIndex round. One that started before the read arrived cannot confirm it."""
         self._reads.append(read)
         self._round_soon()
 
     def _round_soon(self) -> None:
-        """Schedule a round for the queued reads, unless one is running or no entry of this term is applied yet.
+        """Schedule a ReadIndex round for queued reads, unless one is running or no entry of this term is applied.
 
         The round is deferred to collect the other reads of this loop iteration, unless the last round had only one.
         """

@@ -143,7 +143,7 @@ class Membership:
         *,
         has_log: bool = False,
     ) -> bool:
-        """Record a reply; return True if it is the one that allows this master to follow."""
+        """Record a reply to a join query; return True if it is the one that allows this master to accept entries."""
         if self.is_member or number != self.round or peer not in self._peers:
             return False
         self._answers[peer] = _Answer(term, standing, (last_term, last_index), has_log)

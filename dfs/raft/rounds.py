@@ -66,7 +66,7 @@ class StalenessBound:
         self._as_of_s: float | None = None
 
     def query_due(self, now_s: float) -> int | None:
-        """Return the number for a query to send now, or None if none is due."""
+        """Return the sequence number for a commit index query to the leader, or None if no query is due."""
         if self._asked and now_s - self._asked[-1][1] < QUERY_INTERVAL_S:
             return None
         self._number += 1

@@ -410,7 +410,7 @@ class VolumeSet:
         location.volume.replica_count -= 1
 
     def _write_durably(self, volume: Volume, fd: int, buffers: list[Buffer]) -> None:
-        """Write and fsync at the end of a volume. On failure, truncate the write; if in doubt, retire the volume."""
+        """Append and fsync. On an error, truncate; if the fsync or the truncate failed, stop writing to the volume."""
         is_written = False
         try:
             _write_all(fd, buffers, volume.end)
