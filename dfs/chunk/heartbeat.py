@@ -405,7 +405,7 @@ class ClusterFacts:
         self._zero_ms: int | None = None  # the cluster's time when `count_s` was 0
 
     def request_time_s(self) -> float:
-        """Return the timestamp to take before sending a heartbeat and to pass to `update`."""
+        """Read the local clock. Call this before sending a heartbeat, and pass the result to `update`."""
         return self._count_s()
 
     def update(self, reply: m.HeartbeatReply, asked_s: float) -> None:

@@ -121,7 +121,7 @@ class Membership:
         self.is_member = self.may_follow = False
 
     def round_due(self, now_s: float) -> int | None:
-        """Return the round number with which to query all peers now, or None if no query is due."""
+        """If it is time to send a join query to all peers, return the number of that round; otherwise None."""
         if self.is_member or now_s - self._queried_at_s < QUERY_INTERVAL_S:
             return None
         self._queried_at_s = now_s
