@@ -166,8 +166,8 @@ def edges_of(blocks: memoryview, skip: int, length: int) -> bytes:
 class KnownEdges:
     """A cache of each block's prefix CRCs at 4 KiB steps, recorded when the whole block was read and verified.
 
-    With it, a server can serve a 4 KiB-aligned range without reading the rest of the block. The cached edges are
-    correct, so the client still detects corruption in the range. Once in use, it takes 64 bytes per block.
+    With it, a server can serve a 4 KiB-aligned range without reading the rest of the block. The cached CRCs come
+    from verified data, so the client still detects corruption in the range. The cache takes 64 bytes per block.
     """
 
     def __init__(self, size: int, checksums: Buffer) -> None:
