@@ -1,7 +1,7 @@
 """The on-disk format of an open tail, and its crash recovery (docs/internals/record-append.md).
 
 Record data starts at offset 0, as in a sealed replica, so a tail can be sealed in place by truncating it. Records are
-committed in batches. The journal of batches starts at JOURNAL_START, after a hole, and one fsync covers
+committed in batches. The journal, with one frame per batch, starts at JOURNAL_START, after a hole. One fsync covers
 both data and journal. A journal frame consists of the 16-byte chunk handle, the size of the head, 0, a CRC32C of the
 sizes and the head, and the head (msgpack). The first head is a `TailStart`, and each later one is a `Round`. In format
 1, which is still readable, the whole file is the journal and the data of each batch follows its head.
