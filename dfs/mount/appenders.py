@@ -16,7 +16,7 @@ from typing import Final
 from dfs.client.appender import Appender
 from dfs.errors import DfsError
 from dfs.log import get_logger
-from dfs.mount.cluster import MountClient
+from dfs.mount.client import MountClient
 from dfs.net.parts import FileStatus
 
 EXTENTS_MIN: Final = 16  # of a file, all small, from which on its records go to a tail

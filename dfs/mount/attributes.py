@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import errno
-import os
 import stat
 import time
+from collections.abc import Mapping
 from typing import Final
 
-from dfs import acl
-from dfs.client.attributes import kept_time_us
+from dfs import acl, paths
 from dfs.errors import LimitExceeded, NoAttribute
 from dfs.mount import protocol as k
+from dfs.mount.content import Content
 from dfs.mount.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
 from dfs.mount.device import STORED
-from dfs.mount.names import PERMISSIONS, Handler, Names, refusal
+from dfs.mount.names import PERMISSIONS, Handler, Names, os_error
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.open_files import OpenFiles
+from dfs.mount.status import with_mtime
 from dfs.net.parts import SYSTEM_XATTRS, NewAttributes
 
 _OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
@@ -28,7 +29,8 @@ _TIMES: Final = k.SET_MTIME | k.SET_MTIME_NOW
 class AttributeRequests:
     """Thread-safe. Each handler returns the body of its answer, or raises."""
 
-    def __init__(self, nodes: Nodes, names: Names, files: OpenFiles) -> None:
+    def __init__(self, nodes: Nodes, names: Names, files: OpenFiles, contents: Mapping[Node, Content]) -> None:
+        self._contents = contents
         self._nodes = nodes
         self._names = names
         self._files = files
@@ -43,9 +45,8 @@ class AttributeRequests:
     def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         node, wanted = self._nodes[header.node], k.SetAttributes(*body)
         if wanted.valid & k.SET_SIZE:
-            if wanted.valid & k.SET_KILL_SUIDGID:
-                self._files.drop_privileges(header, node)
-            self._files.cut(node, wanted.size, wanted.handle if wanted.valid & k.SET_HANDLE else None)
+            handle = wanted.handle if wanted.valid & k.SET_HANDLE else None
+            self._files.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
         if wanted.valid & (_OWNED | _TIMES):
             self._files.set_attributes(node, self._new(header, node, wanted))
         if not wanted.valid and header.uid in (0, self._names.current(node).uid):
@@ -54,7 +55,7 @@ class AttributeRequests:
             self._files.drop_privileges(header, node, unless_capable=True)
         if wanted.valid & k.SET_ATIME:
             node.atime_ns = time.time_ns() if wanted.valid & k.SET_ATIME_NOW else wanted.atime_ns
-        return (self._names.told(node),)
+        return (self._names.attributes_reply(node),)
 
     def _new(self, header: k.Header, node: Node, wanted: k.SetAttributes) -> NewAttributes:
         valid = wanted.valid
@@ -63,27 +64,27 @@ class AttributeRequests:
             status = self._names.current(node, is_fresh=True)
             if (cleared := without_privileges(header, status)) != status.mode:
                 mode = cleared & PERMISSIONS
-        mtime_us = time.time_ns() // 1000 if valid & k.SET_MTIME_NOW else kept_time_us(wanted.mtime_ns)
-        return NewAttributes(
+        mtime_ns = time.time_ns() if valid & k.SET_MTIME_NOW else wanted.mtime_ns
+        new = NewAttributes(
             mode=mode,
             uid=wanted.uid if valid & k.SET_UID else None,
             gid=wanted.gid if valid & k.SET_GID else None,
-            mtime_us=mtime_us if valid & _TIMES else None,
         )
+        return with_mtime(new, mtime_ns) if valid & _TIMES else new
 
     # --- extended attributes --------------------------------------------------------------------------------
 
     def _get_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, size = body
         if name == STORED:
-            self._files.store_all()
+            self._files.commit_all()
             return _sized(b"yes", size)
         if _is_hidden(name):
-            raise refusal(errno.EOPNOTSUPP)
-        node = self._names.node(header) if name in _ACLS else self._nodes[header.node]
+            raise os_error(errno.EOPNOTSUPP)
+        node = self._names.with_attributes(header) if name in _ACLS else self._nodes[header.node]
         value = (node.acls if name in _ACLS else self._names.xattrs(node)).get(name)
         if value is None:
-            raise refusal(errno.ENODATA)
+            raise os_error(errno.ENODATA)
         if name == acl.ACCESS:  # an uncommitted chmod has changed the mask
             value = acl.with_mode(value, self._names.current(node).mode)
         return _sized(value, size)
@@ -93,12 +94,12 @@ class AttributeRequests:
         public = [name for name in names if not name.startswith(_TRUSTED)]
         if public != names and not has_capability(header, CAP_SYS_ADMIN):
             names = public
-        return _sized(b"".join(os.fsencode(name) + b"\0" for name in names), body[0])
+        return _sized(b"".join(paths.encode_name(name) + b"\0" for name in names), body[0])
 
     def _set_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, value, flags = body
         if _is_hidden(name):
-            raise refusal(errno.EOPNOTSUPP)
+            raise os_error(errno.EOPNOTSUPP)
         node = self._nodes[header.node]
         new = (
             self._new_acl(header, value)
@@ -106,22 +107,21 @@ class AttributeRequests:
             else NewAttributes(xattrs=((name, value),), xattr_flags=flags)
         )
         try:
-            if not self._files.set_attributes(node, new):
-                raise refusal(errno.EOPNOTSUPP)
+            self._files.set_attributes(node, new)
         except LimitExceeded:
-            raise refusal(errno.ENOSPC) from None  # as on a local disk; programs go on without the attribute
+            raise os_error(errno.ENOSPC) from None  # as on a local disk; programs go on without the attribute
         if new.xattrs:
-            node.bare_s = 0.0
+            node.no_xattrs_s = 0.0
         return ()
 
     def _new_acl(self, header: k.Header, value: bytes) -> NewAttributes:
         """Return the change that sets an access ACL. Like chmod, it clears setgid unless the caller is in the group."""
-        node = self._names.node(header)
+        node = self._names.with_attributes(header)
         status = self._names.current(node)
         mode = status.mode
         if mode & stat.S_ISGID and not may_keep_setgid(header, status.gid):
             mode &= ~stat.S_ISGID
-        is_dirty = node.content is not None and node.content.present() is not None
+        is_dirty = (content := self._contents.get(node)) is not None and content.is_dirty
         if is_dirty and acl.is_plain(value) and acl.ACCESS not in node.acls:  # equivalent to chmod, which can be queued
             return NewAttributes(mode=acl.mode_of(value, mode) & PERMISSIONS)
         return NewAttributes(mode=None if mode == status.mode else mode & PERMISSIONS, xattrs=((acl.ACCESS, value),))
@@ -129,11 +129,10 @@ class AttributeRequests:
     def _remove_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name = body[0]
         try:
-            is_removed = self._files.set_attributes(self._nodes[header.node], NewAttributes(xattrs=((name, None),)))
+            self._files.set_attributes(self._nodes[header.node], NewAttributes(xattrs=((name, None),)))
         except NoAttribute:
-            is_removed = False
-        if not is_removed and name not in _ACLS:  # removing an absent ACL succeeds
-            raise refusal(errno.ENODATA)
+            if name not in _ACLS:  # removing an absent ACL succeeds
+                raise os_error(errno.ENODATA) from None
         return ()
 
 
@@ -147,5 +146,5 @@ def _sized(value: bytes, size: int) -> tuple[bytes, ...]:
     if not size:
         return (k.written(len(value)),)
     if len(value) > size:
-        raise refusal(errno.ERANGE)
+        raise os_error(errno.ERANGE)
     return (value,)

@@ -1,15 +1,30 @@
-"""The content of one file while it is open: one object for all its handles, so that each reads what others wrote.
+"""The content of an open file. All handles of an inode share one `Content`, so each reads what the others wrote.
 
-What is written waits in memory until a descriptor is closed, until `fsync`, for some seconds, or until it fills a
-chunk. A commit then stores it and tells the masters; programs may write on meanwhile. What cannot be committed stays,
-is tried again, and is an error of the next `close` or `fsync`.
+What a program reads consists of these layers, from the bottom:
 
-What is appended (O_APPEND) waits apart: where it goes is decided by the masters, so that appenders on many machines
-lose nothing. Only one kind waits at a time.
+- `_base`: a committed version, which is read from the cluster.
+- `_frozen`: dirty ranges that a commit is storing, or None.
+- `_dirty`: ranges written since then.
+- `_appended`: O_APPEND data. The masters choose its offset, so that appends from several mounts do not overlap.
 
-Changes take effect in program order. Mode, owner and mtime are queued behind dirty data (`set_attributes`). A change
-that cannot be queued commits the queue first. A truncation that removes stored bytes is committed at once, unless it
-empties the file and the removed extents are known (dfs.mount.truncation).
+`_new` holds the mode, owner and mtime that are queued behind dirty data. A file is in one of these states:
+
+- *Clean*: only the base exists. It follows newer versions from other clients.
+- *Dirty*: a write, truncation or append is waiting. The base version is pinned. A commit starts at close or fsync,
+  after `COMMIT_AFTER_S`, or when a chunk or the memory limit is full.
+- *Committing*: `_frozen` is set, and programs write on into `_dirty`. On success the result becomes the base.
+- *Failed*: after an error the frozen ranges are merged back, and the file is dirty. If the outcome is unknown, they
+  stay frozen and the same calls are replayed. The next close or fsync retries, and reports the error.
+
+Names do not appear here: a renamed or deleted file is read and committed like any other. The invariants:
+
+1. At most one commit runs, under `_commit_lock`. `_lock` guards the fields and is never held during a call.
+2. `_frozen` does not change while it is set.
+3. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
+4. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
+   removes stored bytes is committed immediately, unless it empties the file and the removed extents are known
+   (dfs.mount.truncation).
+5. Each change is in the handover state before its request is answered.
 """
 
 from __future__ import annotations
@@ -18,79 +33,69 @@ import math
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Executor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Final
 
 from msgspec import structs
 
 from dfs import acl
 from dfs.client.open_file import DfsFile, bytes_at_hand
-from dfs.errors import Conflict, DfsError, DiskFull, NoAttribute
+from dfs.errors import Conflict, DfsError, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.appenders import Appenders
-from dfs.mount.changes import Changes, Range
-from dfs.mount.cluster import GrowingStatus, MountClient, status_of
-from dfs.mount.moved import MOVED, MovedFiles
-from dfs.mount.nodes import ANSWER_AGE_MAX_S, HERE, NO_MARK, Mark, Node, Nodes, mark_of
-from dfs.mount.notes import FileState, FoundFile, Notes
+from dfs.mount.client import MountClient, status_of
+from dfs.mount.dirty_ranges import DirtyRanges, Range
+from dfs.mount.handover.state import FileState, HandoverState, Orphan, RecoveredFile
+from dfs.mount.nodes import ANSWER_AGE_MAX_S, Node, Nodes
 from dfs.mount.protocol import WRITE_SIZE_MAX
+from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, GrowingStatus, Version, version_of, with_mtime
 from dfs.mount.truncation import Layout
 from dfs.net.parts import TIME_NOW, FileStatus, NewAttributes
 from dfs.net.stream import BufferPool
 
-COMMIT_AFTER_S: Final = 5.0  # since the first change that waits
-MTIME_ERROR_MAX_S: Final = 1.0  # a smaller gap between the last write and the stored mtime is not worth another commit
+COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
+TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives records
 CAPABILITY: Final = "security.capability"
 ACCESS_XATTRS: Final = (acl.ACCESS, CAPABILITY)  # grant access, so they must not overtake queued changes
-APPENDED_SIZE_MAX: Final = 1024 * 1024  # bytes that wait to be appended
-BLOCK_SIZE: Final = 512 * 1024  # of a log of which the kernel keeps no pages, fetched at once for small reads
-READS_KEPT: Final = 8  # buffers of answers that are used again: the kernel reads ahead by two for each file
+APPENDED_SIZE_MAX: Final = 1024 * 1024  # bytes of O_APPEND data per commit
+BLOCK_SIZE: Final = 512 * 1024  # readahead for small reads that bypass the page cache
+READ_BUFFERS: Final = 8  # reusable reply buffers; the kernel keeps two readahead requests in flight per file
+NOTHING_NEW: Final = NewAttributes()
 
 log = get_logger(__name__)
 
 
-NOTHING_NEW: Final = NewAttributes()
-
-
-def _joined(old: NewAttributes, new: NewAttributes) -> NewAttributes:
-    """Return what is set when `new` is set after `old`."""
+def _merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
+    """Return the effect of setting `new` after `old`."""
     given = {name: value for name in ("mode", "uid", "gid", "mtime_us") if (value := getattr(new, name)) is not None}
+    if new.mtime_us is not None:
+        given["mtime_rest_ns"] = new.mtime_rest_ns
     return structs.replace(old, **given) if given else old
 
 
-class Share:
-    """A share of the memory: at most `size_max` bytes and one write."""
+class Memory:
+    """Accounts for the dirty data of all files. It may exceed `size_max` by one write per thread."""
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
         self._size = 0
         self._lock = threading.Lock()
+        self.read_buffers = BufferPool(WRITE_SIZE_MAX, READ_BUFFERS)
 
-    def change(self, growth: int) -> None:
+    def add(self, growth: int) -> None:
         with self._lock:
             self._size += growth
 
     @property
     def is_full(self) -> bool:
+        """Whether a writer must commit before it continues."""
         return self._size >= self._size_max
 
 
-class Memory:
-    """Where the written bytes of all open files are."""
-
-    def __init__(self, size_max: int) -> None:
-        self.waiting = Share(size_max)  # to be stored; when it is full whoever writes commits first
-        self.nameless = Share(size_max)  # of deleted files: until they are closed
-        self.buffers = BufferPool(WRITE_SIZE_MAX, READS_KEPT)  # for what is read
-
-
 class Content:
-    """Thread-safe. `status` is what the file was when it was made or opened.
-
-    `cached_mark` is that of the pages which the kernel may have; NO_MARK: of none that anybody else knows.
-    """
+    """An open file. Thread-safe. `status` is the version at which it was created or opened."""
 
     def __init__(
         self,
@@ -103,222 +108,208 @@ class Content:
         memory: Memory,
         appenders: Appenders,
         background: Executor,
-        notes: Notes,
-        moved: MovedFiles,
+        handover: HandoverState,
         reader: DfsFile | None = None,
     ) -> None:
+        self.node = node
         self._client = client
         self._nodes = nodes
-        self._node = node
         self._chunk_size = chunk_size
         self._memory = memory
         self._appenders = appenders
         self._background = background
-        self._moved = moved
-        self._sending = threading.RLock()  # held by the one commit that is under way, and while the name changes
-        self._lock = threading.Lock()  # of all below; held for no call
-        self._older = status  # of the version that the changes are made upon
-        self._reader = reader  # of that version or a later one
-        self._opened_s = time.monotonic()  # when the masters were asked for it
-        self._block: tuple[DfsFile | None, int, bytes] = None, 0, b""  # bytes that a reader gave, and from where on
-        self._frozen: Changes | None = None  # what is being committed: it does not change
-        self._changes = Changes(status.size)
+        self._calls = handover.calls
+        self._journal = handover.file(node.id, self._state)
+        self._commit_lock = threading.RLock()
+        self._lock = threading.Lock()
+        # The layers
+        self._base = status
+        self._frozen: DirtyRanges | None = None
+        self._dirty = DirtyRanges(status.size)
         self._appended = bytearray()
-        self._share = memory.waiting  # of the memory, that knows of
-        self._counted = 0  # so many bytes
-        self._changed_s = 0.0  # when the first change came that waits
-        self._mtime_us = 0  # of the last change
-        self._new = NOTHING_NEW  # attributes that were set since
-        self.has_failed = False  # the last commit did
-        self.is_heard = False  # and a program was told, which has changed nothing since
-        self._tried_size = 0  # as for `MountClient.apply`
-        self._emptied: Layout | None = None  # likewise
-        self._is_cut_refused = False  # likewise
+        self._new = NOTHING_NEW
+        self._mtime_ns = 0  # of the last uncommitted write
+        self._dirty_since_s = 0.0
+        self._accounted = 0  # bytes counted in `_memory`
+        # Reading
+        self._reader = reader  # of the base version or a later one
+        self._opened_s = time.monotonic()  # when the reader was requested
+        self._block: tuple[DfsFile | None, int, bytes] = None, 0, b""  # readahead: its reader, offset and data
+        self._holes: tuple[int, list[Range]] = 0, []  # a version and its holes
+        self.cached_version = NO_VERSION  # of the kernel's page cache
+        # Commits and failures
+        self._tried_size = 0  # this and the next two: see `MountClient.apply`
+        self._emptied: Layout | None = None
+        self._is_cut_refused = False
+        self._record: tuple[bytes, int] | None = None  # appender identity and sequence of the record in flight
+        self._replayed_size = 0  # appended bytes whose call has an unknown outcome and must be replayed
+        self.has_failed = False  # the last commit failed
+        self.is_failure_reported = False  # a program got that error, and nothing was changed since
+        self.losses: tuple[DfsError, ...] = ()  # appends with an unknown outcome; each handle reports them once
+        # Maintained by `OpenFiles`
+        self.user_count = 0
+        self.is_writable = False  # it was opened for writing; a mapping can write after the close
+        self.is_appended = False  # it was opened with O_APPEND
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
-        self.losses: tuple[DfsError, ...] = ()  # why it is not known whether something was appended; each handle tells
-        self.name_changes = 0  # so often the file may have got another name
-        self._is_deleted = False
-        self._located = b""  # where the bytes are of a file that is deleted, or about to be
-        self._calls = notes.calls
-        self._noted = notes.file(node.id, self._tell)
-        self._record: tuple[bytes, int] | None = None  # as in `FileState`
-        self._appended_first = 0  # so many appended bytes were being sent by an earlier server
-        self.cached_mark = NO_MARK
-        self.user_count = 0  # open handles; whoever opens and closes keeps it
-        self.is_writable = False  # whether somebody may change it here, be it through a mapping after closing it
-        self.is_appended = False  # whether somebody has opened it here to append
 
-    def _tell(self) -> FileState:
-        return FileState(
-            self._older,
-            self._new,
-            self._mtime_us,
-            self._is_deleted,
-            self._located,
-            self._record,
-            self._tried_size,
-            self._emptied,
-            self._is_cut_refused,
-        )
+    def _state(self) -> FileState:
+        mtime_us, rest_ns = divmod(self._mtime_ns, 1000)
+        retry = self._record, self._tried_size, self._emptied, self._is_cut_refused
+        return FileState(self._base, self._new, mtime_us, False, b"", *retry, rest_ns)
 
-    def resume(self, found: FoundFile) -> None:
-        """Go on where an earlier server ended, before anybody else uses this."""
+    def resume(self, found: RecoveredFile) -> None:
+        """Continue from the state of the previous daemon. Call this before any other method."""
         state = found.state
-        self._older, self._new, self._mtime_us = state.status, state.new, state.mtime_us
-        self._is_deleted, self._located, self._record = state.is_deleted, state.located, state.record
+        self._base, self._new, self._record = state.status, state.new, state.record
+        self._mtime_ns = state.mtime_us * 1000 + state.mtime_rest_ns
         self._tried_size, self._emptied, self._is_cut_refused = state.tried_size, state.emptied, state.is_cut_refused
-        if state.located:
-            self._reader = self._client.reopen(state.located)
-        self._frozen, self._changes = found.sending, found.changes
-        self._appended, self._appended_first = bytearray(found.appended), found.appended_first
-        self._changed_s = time.monotonic() if self._is_waiting else 0.0
-        if self._changes.is_changed or self._frozen is not None or self._appended:
-            self._mtime_us = self._mtime_us or time.time_ns() // 1000  # of a change after the last commit
-        self._noted.take_over(found.records)
-        self._count()
+        self._frozen, self._dirty = found.frozen, found.dirty
+        self._appended, self._replayed_size = bytearray(found.appended), found.replayed_size
+        self._dirty_since_s = time.monotonic() if self._is_dirty else 0.0
+        if self._dirty.is_dirty or self._frozen is not None or self._appended:
+            self._mtime_ns = self._mtime_ns or time.time_ns()  # the time of a write is not always recorded
+        self._journal.resume(found.records)
+        if state.is_deleted and not self.node.copy_inode:
+            self._nodes.set_orphan(self.node, Orphan(state.status, state.located))
+            self._journal.replace(self._dirty)  # its appends have become writes
+        self._account()
 
     @property
     def commit_key(self) -> int:
-        """The key of the calls of the commit that is under way."""
-        return self._noted.commit_key
+        """The key under which the calls of the current commit are journaled."""
+        return self._journal.commit_key
 
-    # --- looking --------------------------------------------------------------------------------------------
-
-    @property
-    def node(self) -> Node:
-        return self._node
+    # --- status ---------------------------------------------------------------------------------------------
 
     @property
     def status(self) -> FileStatus:
-        """What the masters know of the file, as far as it was heard."""
-        return self._older
+        """The committed version on which the changes are based."""
+        return self._base
 
     @property
     def size(self) -> int:
-        """The present size."""
+        """The size, including uncommitted changes."""
         with self._lock:
-            return self._changes.size + len(self._appended)
+            return self._dirty.size + len(self._appended)
 
     @property
     def is_growing(self) -> bool:
-        """Whether programs append to it, here or elsewhere, or may begin: it is empty."""
+        """Whether the file looks like a log: some client appends to it, or it is empty."""
         reader = self._reader
         return (
             self.is_appended or not self.size or (reader is not None and isinstance(status_of(reader), GrowingStatus))
         )
 
     @property
-    def is_deleted(self) -> bool:
-        """Whether the file lives on here only."""
-        return self._is_deleted
-
-    def present(self) -> FileStatus | None:
-        """Return the file's status with what the masters do not know yet, None when they know all."""
+    def is_dirty(self) -> bool:
+        """Whether there are uncommitted changes of the data or the attributes."""
         with self._lock:
-            if not self._is_waiting and not self._is_deleted:
+            return self._is_dirty
+
+    @property
+    def _is_dirty(self) -> bool:
+        return self._dirty.is_dirty or self._frozen is not None or self._new != NOTHING_NEW or bool(self._appended)
+
+    @property
+    def has_dirty_data(self) -> bool:
+        """Whether there are uncommitted changes other than a truncation to size 0."""
+        with self._lock:
+            return self._is_dirty and (self._dirty.size > 0 or self._frozen is not None or bool(self._appended))
+
+    def dirty_status(self) -> FileStatus | None:
+        """Return the status with the uncommitted changes applied, or None if the file is clean."""
+        with self._lock:
+            if not self._is_dirty:
                 return None
-            size, new, old = self._changes.size + len(self._appended), self._new, self._older
+            size, new, base = self._dirty.size + len(self._appended), self._new, self._base
+            mtime_ns = (self._mtime_ns or base.mtime_ns) if new.mtime_us is None else new.mtime_us * 1000
+            kept = min(self._dirty.kept, (self._frozen or self._dirty).kept, base.size - base.hole_size)
             return structs.replace(
-                old,
+                base,
                 size=size,
-                mtime_us=(self._mtime_us or old.mtime_us) if new.mtime_us is None else new.mtime_us,
-                ctime_us=self._mtime_us or old.ctime_us,
-                mode=old.mode if new.mode is None else stat.S_IFMT(old.mode) | new.mode,
-                uid=old.uid if new.uid is None else new.uid,
-                gid=old.gid if new.gid is None else new.gid,
+                hole_size=max(0, size - kept - self._accounted),  # a lower bound: overwritten bytes count twice
+                mtime_us=mtime_ns // 1000,
+                mtime_rest_ns=mtime_ns % 1000 + new.mtime_rest_ns,
+                ctime_us=max(self._mtime_ns // 1000, base.ctime_us),
+                mode=base.mode if new.mode is None else stat.S_IFMT(base.mode) | new.mode,
+                uid=base.uid if new.uid is None else new.uid,
+                gid=base.gid if new.gid is None else new.gid,
             )
 
-    @property
-    def needs_commit(self) -> bool:
-        """Whether the masters are to hear of changes."""
-        with self._lock:
-            return self._is_waiting and not self._is_deleted
+    def update(self, status: FileStatus, before: FileStatus | None = None) -> Version:
+        """Take in a status from the masters. Return its content version, or `NO_VERSION` if the file is dirty.
 
-    @property
-    def _is_waiting(self) -> bool:
-        is_changed = self._changes.is_changed or self._frozen is not None or self._new != NOTHING_NEW
-        return is_changed or bool(self._appended)
-
-    def refresh(self) -> Mark:
-        """Open the file anew for reading; return as `see` does."""
-        if self._is_deleted:
-            return NO_MARK
-        return self.see(self._open().status)
-
-    def see(self, status: FileStatus, before: FileStatus | None = None) -> Mark:
-        """Hear what the masters say of the file; return the mark of what is in it, NO_MARK while only this mount knows.
-
-        `before`: what was known when they were asked; what is older than that was restored from a snapshot. Raise
-        `Conflict` when it is about another file: one that has taken the name.
+        `before` is the base at the time of the request. An even older status means that the file was restored in place,
+        which happens before feature level 3. Raise `Conflict` if the status is of another file.
         """
-        if status.inode != self._older.inode:
-            raise Conflict(f"{status.path!r} is another file than the one that was opened here")
+        if status.inode != self._base.inode:
+            raise Conflict(f"{status.path!r} has been replaced by another file")
+        version = version_of(status)
         with self._lock:
-            if mark_of(status) == mark_of(self._older) and status.ctime_us > self._older.ctime_us:
-                self._older = status  # its attributes were changed
-                self._noted.note()
-            if self._is_waiting:
-                return NO_MARK
-            if mark_of(status) > mark_of(self._older) or (before is self._older and mark_of(status) < mark_of(before)):
-                self._older, self._changes, self._reader = status, Changes(status.size), None
-                self._noted.note_again()
-            return mark_of(status)
+            base = self._base
+            if version == version_of(base) and status.ctime_us > base.ctime_us:
+                self._base = status  # only the attributes have changed
+                self._journal.save_state()
+            elif status.link_count != base.link_count and status.ctime_us >= base.ctime_us:
+                self._base = structs.replace(base, link_count=status.link_count)
+            if self._is_dirty:
+                return NO_VERSION
+            if version > version_of(base) or (before is base and version < version_of(base)):
+                self._base, self._dirty, self._reader = status, DirtyRanges(status.size), None
+                self._journal.refresh_state()
+            return version
 
-    def at_hand(self, mark: Mark) -> memoryview | None:
-        """Return all bytes of a very small file, if they came when it was opened, are still those of `mark`, and nobody
-        else has it open."""
+    # --- reading --------------------------------------------------------------------------------------------
+
+    def refresh(self) -> FileStatus:
+        """Locate the current version for reading, and return its status."""
+        return self._open().status
+
+    def inline_data(self, version: Version) -> memoryview | None:
+        """Return the whole content if it came with the status, has this version, and only one handle is open."""
         with self._lock:
-            if self.user_count != 1 or self._is_waiting or self._reader is None or mark != mark_of(self._older):
+            if self.user_count != 1 or self._is_dirty or self._reader is None or version != version_of(self._base):
                 return None
             return bytes_at_hand(self._reader)
 
     def _open(self) -> DfsFile:
-        """Open the present version, and keep it unless something newer was committed since."""
-        asked_s, before, name_changes = time.monotonic(), self._older, self.name_changes
+        """Return a reader of the current version, and keep it unless a local commit has overtaken it."""
+        asked_s, before = time.monotonic(), self._base
         self._opened_s = asked_s
-        try:
-            reader = self._client.open(self._node.path())
-            self.see(reader.status, before)
-        except MOVED:
-            with self._sending:  # a program here may be renaming or deleting it
-                located = self._reader if self._is_deleted else None
-            if located is not None:
-                return located
-            if self._is_deleted or (name_changes == self.name_changes and not self._moved.find((self,))):
-                raise
-            return self._open()
-        self._nodes.hear(self._node, status_of(reader), asked_s)
+        reader = self._client.open(self.node.path)
+        self.update(reader.status, before)
+        self._nodes.cache(self.node, status_of(reader), asked_s)
         with self._lock:
-            if mark_of(reader.status) >= mark_of(self._older):
+            if version_of(reader.status) >= version_of(self._base):
                 self._reader = reader
         return reader
 
     def read(self, offset: int, size: int, *, is_direct: bool = False) -> memoryview:
-        """Return up to `size` bytes, fewer only at the end. `is_direct`: the kernel has not asked where that is."""
-        if offset + size > self._changes.size:  # what was appended comes behind all that is there
+        """Return `size` bytes, or fewer at end of file. With `is_direct` the kernel has not checked the size."""
+        if offset + size > self._dirty.size:  # appended data has no offset until it is committed
             self._commit_appended()
         with self._lock:
             is_old = is_direct and time.monotonic() - self._opened_s > ANSWER_AGE_MAX_S
-            is_found = self._reader is not None and not (is_old and offset + size > self._changes.size)
-            is_known = is_found or self._is_waiting or self._is_deleted
-        if not is_known:  # others may have made the file longer or shorter
-            with suppress(*MOVED):  # whoever wants its bytes hears of that below
+            is_located = self._reader is not None and not (is_old and offset + size > self._dirty.size)
+            is_size_known = is_located or self._is_dirty
+        if not is_size_known:
+            with suppress(*GONE):  # reported below, if stored bytes are needed
                 self._open()
         with self._lock:
-            size = max(0, min(size, self._changes.size - offset))
+            size = max(0, min(size, self._dirty.size - offset))
             wanted = [(offset, size)] if size else []
-            is_older = not self._changes.is_changed and self._frozen is None  # then all of it is filled below
-            view = self._memory.buffers.take(size) if is_older else memoryview(bytearray(size))
-            if self._changes.is_changed:
-                wanted = self._changes.copy_into(view, offset, wanted)
+            is_stored = not self._dirty.is_dirty and self._frozen is None  # then the buffer needs no zeroing
+            view = self._memory.read_buffers.take(size) if is_stored else memoryview(bytearray(size))
+            if self._dirty.is_dirty:
+                wanted = self._dirty.copy_into(view, offset, wanted)
             if self._frozen is not None:
                 wanted = self._frozen.copy_into(view, offset, wanted)
             reader = self._reader
         if wanted:
-            self._read_older(reader or self._open(), view, offset, wanted, is_direct=is_direct)
+            self._read_stored(reader or self._open(), view, offset, wanted, is_direct=is_direct)
         return view
 
-    def _read_older(
+    def _read_stored(
         self, reader: DfsFile, view: memoryview, offset: int, wanted: list[Range], *, is_direct: bool
     ) -> None:
         for start, length in wanted:
@@ -328,13 +319,13 @@ class Content:
                     got = self._read_block(reader, start, part)
                 else:
                     got = reader.readinto_at(start, part)
-            except MOVED:  # it looked for the places of the bytes under a name that the file had before
+            except Conflict:  # the reader had to locate a chunk again, and its version has been replaced
                 reader = self._open()
                 got = reader.readinto_at(start, part)
-            part[got:] = bytes(length - got)  # others have made the file shorter
+            part[got:] = bytes(length - got)  # another client has truncated the file
 
     def _read_block(self, reader: DfsFile, start: int, part: memoryview) -> int:
-        """Do as `readinto_at`, with what the reader gave before: it keeps to one version."""
+        """Read like `readinto_at`, through the readahead block. A reader's version is immutable."""
         known, first, block = self._block
         if known is not reader or not first <= start <= start + len(part) <= first + len(block):
             first, block = start, reader.read_at(start, BLOCK_SIZE)
@@ -343,276 +334,234 @@ class Content:
         part[: len(found)] = found
         return len(found)
 
-    # --- changing -------------------------------------------------------------------------------------------
+    def holes(self) -> list[Range]:
+        """Return the holes of the file in order. Dirty data is committed first; if that fails, report no holes."""
+        if self.is_dirty and not self.commit_quietly():
+            return []
+        if self._holes[0] != self._base.version:
+            layout = self._client.sealed_layout(self.node.path)
+            self._holes = layout.status.version, layout.holes()
+        return self._holes[1]
+
+    # --- writing --------------------------------------------------------------------------------------------
 
     def write(self, offset: int, data: memoryview) -> None:
-        """Take bytes; raise what a commit raises when there is no room for more."""
+        """Buffer a write. If the memory is full, commit, and raise the commit's error."""
         self._commit_appended()
-        self._check_room()
         with self._lock:
-            self._changes.write(offset, data)
-            self._noted.write(offset, data, self._changes)
-            self._note_change()
-            is_full = self._changes.written >= self._chunk_size
-        if self._is_deleted:
-            return
-        if self._memory.waiting.is_full or (is_full and self.has_failed):
+            self._dirty.write(offset, data)
+            self._journal.write(offset, data, self._dirty)
+            self._mark_written()
+            is_full = self._dirty.written >= self._chunk_size
+        if self._memory.is_full or (is_full and self.has_failed):
             self.commit()
         elif is_full:
-            self._hand_over()
+            self._commit_in_background()
 
-    def _check_room(self) -> None:
-        """Raise `DiskFull` when a deleted file may not grow: nobody but this mount knows it any more."""
-        if self._is_deleted and self._memory.nameless.is_full:
-            raise DiskFull("deleted files that are still open have no more room in memory")
-
-    def _hand_over(self) -> None:
-        """Let what fills a chunk be stored while the program writes on; wait for the chunk before."""
-        with self._sending:
-            self._at_its_path(self._send)
+    def _commit_in_background(self) -> None:
+        """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
+        with self._commit_lock:
+            self._commit_frozen()
             with self._lock:
-                if self._changes.written < self._chunk_size or self._is_deleted:
-                    return  # another thread did it
+                if self._dirty.written < self._chunk_size:
+                    return  # another thread was faster
                 self._freeze()
-        self._background.submit(self._quietly, self._send)
+        self._background.submit(self._quietly, self._commit_frozen)
 
     def truncate(self, size: int, layout: Layout | None = None) -> None:
-        """Cut the file, or make it longer with zeros. It was changed now, also if it has that size already.
+        """Shorten the file, or extend it with zeros. The mtime changes even if the size does not.
 
         `layout`: the current version, fetched for this call. It allows a truncation to size 0 to be delayed.
         """
         self._commit_appended()
         with self._lock:
             is_delayed = not size and layout is not None and self._rebase(layout)
-            first = self._frozen or self._changes
-            is_retry = self._emptied is None and size <= first.kept < self._older.size
-            is_due = (size < self._changes.kept or is_retry) and not is_delayed and not self._is_deleted
+            first = self._frozen or self._dirty
+            is_retry = self._emptied is None and size <= first.kept < self._base.size
+            is_due = (size < self._dirty.kept or is_retry) and not is_delayed
             if is_due and self._is_cut_refused:
                 self._is_cut_refused = False
-                self._noted.note()
-            if size == self._changes.size:
-                self._keep(NewAttributes(mtime_us=time.time_ns() // 1000))
+                self._journal.save_state()
+            if size == self._dirty.size:
+                self._queue(with_mtime(NOTHING_NEW, time.time_ns()))
             else:
-                self._changes.truncate(size)
-                self._noted.cut(size)
-                self._note_change()
+                self._dirty.truncate(size)
+                self._journal.truncate(size)
+                self._mark_written()
         if is_due:
-            self._commit_cut()
+            self._commit_truncation()
 
     def _rebase(self, layout: Layout) -> bool:
         """Discard dirty data and continue from the version that is about to be emptied. Return False if a commit may be
-        in flight, or `layout` is outdated. The lock is held."""
-        if self._frozen is not None or self._tried_size or self._appended or self._is_deleted:
+        in flight, or `layout` is outdated. The caller holds the lock."""
+        if self._frozen is not None or self._tried_size or self._appended:
             return False
         status = layout.status
-        if mark_of(status) < mark_of(self._older):
+        if version_of(status) < version_of(self._base):
             return False
-        was_dirty = self._changes.is_changed
-        if mark_of(status) > mark_of(self._older) or status.ctime_us > self._older.ctime_us:
-            self._older = status
-        self._changes, self._reader = Changes(status.size), None
+        was_dirty = self._dirty.is_dirty
+        if version_of(status) > version_of(self._base) or status.ctime_us > self._base.ctime_us:
+            self._base = status
+        self._dirty, self._reader = DirtyRanges(status.size), None
         self._emptied, self._is_cut_refused = layout if status.size else None, False
-        self._noted.note_again()
+        self._journal.refresh_state()
         if was_dirty:
-            self._noted.replace(self._changes)
-            self._count()
+            self._journal.replace(self._dirty)
+            self._account()
         return True
 
-    def _commit_cut(self) -> None:
+    def _commit_truncation(self) -> None:
         """Commit a truncation. If that fails, a retry must not erase what other clients have written meanwhile."""
         try:
             self.commit()
         except DfsError:
             with self._lock:
-                self._is_cut_refused = self._changes.is_changed or self._frozen is not None
-                self._noted.note()
+                self._is_cut_refused = self._dirty.is_dirty or self._frozen is not None
+                self._journal.save_state()
             raise
 
     def append(self, data: memoryview, request: int = 0) -> None:
-        """Take bytes that go to the end of the file, wherever that is when they get there; never torn apart.
-
-        What is refused is not taken: the program may write it again.
-        """
+        """Buffer an O_APPEND write, which is never split. After an error nothing of it is buffered."""
         while True:
-            self._check_room()
             with self._lock:
-                if self._is_deleted:
-                    self._changes.write(self._changes.size, data)
-                    self._noted.append(request, data)
-                    self._note_change()
-                    return
-                is_full = len(self._appended) + len(data) > APPENDED_SIZE_MAX or self._memory.waiting.is_full
-                if not self._changes.is_changed and self._frozen is None and not (is_full and self._appended):
+                is_full = len(self._appended) + len(data) > APPENDED_SIZE_MAX or self._memory.is_full
+                if not self._dirty.is_dirty and self._frozen is None and not (is_full and self._appended):
                     self._appended += data
-                    self._noted.append(request, data)
-                    self._note_change()
+                    self._journal.append(request, data)
+                    self._mark_written()
                     return
             self.commit()
 
-    def set_attributes(self, new: NewAttributes) -> bool:
-        """Change attributes, ordered after all earlier changes. Return False if the file is deleted and `new` has
-        extended attributes, which such a file cannot keep."""
-        if not new.xattrs and self.keep(new):
-            return True
-        with self._sending:
+    def set_attributes(self, new: NewAttributes) -> None:
+        """Change attributes, ordered after all earlier changes."""
+        with self._lock:
+            if self._is_dirty and not new.xattrs:
+                self._queue(new)
+                return
+        with self._commit_lock:
             if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
                 self.commit()
-            self._at_its_path(lambda: self._send_attributes(new))
+            self.update(self._send_attributes(new))
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
-            return not self._is_deleted or (not new.xattrs and self.keep(new))
 
-    def _send_attributes(self, new: NewAttributes) -> None:
-        path, asked_s = self._node.path(), time.monotonic()
-        status = self._client.set_attributes(path, new, follow_symlinks=False, inode=self._older.inode)
-        self._nodes.change(self._node, status, asked_s)
+    def _send_attributes(self, new: NewAttributes) -> FileStatus:
+        return send_attributes(self._client, self._nodes, self.node, new)
 
     def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:
         """Remove the file capabilities, if there are any. `xattrs` returns the extended attributes of a node."""
         if self.may_have_capability:
-            with suppress(NoAttribute, *MOVED):
-                if CAPABILITY in xattrs(self._node):
+            with suppress(NoAttribute, *GONE):
+                if CAPABILITY in xattrs(self.node):
                     self.set_attributes(NewAttributes(xattrs=((CAPABILITY, None),)))
             self.may_have_capability = False
 
-    def keep(self, new: NewAttributes) -> bool:
-        """Take attributes that go with the next commit; return False when none is to come. A deleted file has them."""
-        with self._lock:
-            if not self._is_waiting and not self._is_deleted:
-                return False
-            self._keep(new)
-            return True
+    def _queue(self, new: NewAttributes) -> None:
+        """Queue attributes for the next commit. The caller holds the lock."""
+        self._new = _merged(self._new, new)
+        self._journal.save_state()
+        self._dirty_since_s = self._dirty_since_s or time.monotonic()
 
-    def _keep(self, new: NewAttributes) -> None:
-        """Let attributes go with the next commit; the lock is held."""
-        self._new = _joined(self._new, new)
-        self._noted.note()
-        self._changed_s = self._changed_s or time.monotonic()
-
-    def _note_change(self) -> None:
-        """Hear of a change; the lock is held."""
-        if self._is_waiting and not self._changed_s:
-            self._changed_s = time.monotonic()
-        self._mtime_us, self.is_heard = time.time_ns() // 1000, False
+    def _mark_written(self) -> None:
+        """Update the times and the memory use after a change of the data. The caller holds the lock."""
+        if self._is_dirty and not self._dirty_since_s:
+            self._dirty_since_s = time.monotonic()
+        self._mtime_ns, self.is_failure_reported = time.time_ns(), False
         if self._new.mtime_us is not None:
-            self._new = structs.replace(self._new, mtime_us=None)
-            self._noted.note()
-        self._count()
+            self._new = with_mtime(self._new, None)
+            self._journal.save_state()
+        self._account()
 
-    def _count(self) -> None:
-        """Tell how much memory is used; the lock is held."""
-        used = self._changes.written + len(self._appended) + (self._frozen.written if self._frozen is not None else 0)
-        self._share.change(-self._counted)
-        self._share = self._memory.nameless if self._is_deleted else self._memory.waiting
-        self._share.change(used)
-        self._counted = used
+    def _account(self) -> None:
+        used = self._dirty.written + len(self._appended) + (self._frozen.written if self._frozen is not None else 0)
+        self._memory.add(used - self._accounted)
+        self._accounted = used
 
     # --- committing -----------------------------------------------------------------------------------------
 
     def is_due(self, now_s: float) -> bool:
-        """Whether changes have waited for long."""
-        is_old = bool(self._changed_s) and now_s - self._changed_s >= COMMIT_AFTER_S
-        return is_old and self.needs_commit
-
-    @property
-    def has_bytes(self) -> bool:
-        """Whether anything but an emptying waits."""
-        with self._lock:
-            return self._is_waiting and (self._changes.size > 0 or self._frozen is not None or bool(self._appended))
+        """Return whether a background commit should start."""
+        return bool(self._dirty_since_s) and now_s - self._dirty_since_s >= COMMIT_AFTER_S and self.is_dirty
 
     def commit(self) -> None:
-        """Return when the masters know all changes that were made before; raise what prevents it, for a program to
-        hear."""
+        """Commit all earlier changes. The caller must report an error to the program."""
         try:
-            with self._sending:
-                self._commit()
+            with self._commit_lock:
+                self._commit_all()
         except BaseException:
-            self.is_heard = True
+            self.is_failure_reported = True
             raise
 
-    def _commit(self) -> None:
-        self._at_its_path(self._commit_all)
-
-    def _at_its_path(self, work: Callable[[], None]) -> None:
-        """Do work again when others have moved the file meanwhile."""
-        while not self._is_deleted:
-            name_changes = self.name_changes
-            try:
-                return work()
-            except MOVED:
-                if name_changes == self.name_changes and not self._moved.find((self,)):
-                    raise
-        return None
-
-    def _commit_all(self) -> None:
-        self._send()
-        with self._lock:
-            if self._changes.is_changed:
-                self._freeze()
-        self._send()
-        if self._appended_first:
-            self._send_appended()
-        self._send_appended()
-        new = self._new
-        if new != NOTHING_NEW:  # they came while the rest was sent
-            path, inode, asked_s = self._node.path(), self._older.inode, time.monotonic()
-            with self._calls.unrecorded():
-                status = self._client.set_attributes(path, new, follow_symlinks=False, inode=inode)
-            self._nodes.change(self._node, status, asked_s)
-            with self._lock:
-                self._new = NOTHING_NEW if self._new is new else self._new
-                if not self._is_waiting:
-                    self._mtime_us, self._changed_s = 0, 0.0
-                self._noted.settle()
-            self.see(status)
-
     def commit_quietly(self) -> bool:
-        """Commit, return whether that succeeded; what fails is tried again, and told to whoever closes the file."""
-        return self._quietly(self._commit)
+        """Commit, and return whether that succeeded. After a failure the file stays dirty."""
+        return self._quietly(self._commit_all)
 
     def _quietly(self, work: Callable[[], None]) -> bool:
-        """The root of what is done in the background."""
         try:
-            with self._sending:
+            with self._commit_lock:
                 work()
             return True
         except DfsError as error:
-            log.warning("mount_commit_failed", path=self._older.path, code=error.code, reason=error.message)
-        except Exception:  # nobody looks at what the thread returns
-            log.exception("mount_commit_crashed", path=self._older.path)
+            log.warning("mount_commit_failed", path=self._shown_path, code=error.code, reason=error.message)
+        except Exception:  # the executor would swallow it
+            log.exception("mount_commit_crashed", path=self._shown_path)
         return False
+
+    @property
+    def _shown_path(self) -> str:
+        return self.node.cached_path() or self.node.name
 
     def _commit_appended(self) -> None:
         if self._appended:
             self.commit()
 
-    def place_lines(self) -> None:
-        """Commit what was appended, if that succeeds: nobody waits for it yet."""
+    def commit_appends_quietly(self) -> None:
+        """Try to commit the appended data, so that it gets its offset."""
         if self._appended:
             self.commit_quietly()
 
-    def _freeze(self) -> None:
-        """Give the changes to the next commit, and begin new ones upon them; the lock is held."""
-        assert self._frozen is None, "one commit at a time"
-        self._noted.begin_sending()
-        self._frozen, self._changes = self._changes, Changes(self._changes.size)
-        self._changed_s = 0.0
+    def _commit_all(self) -> None:
+        self._commit_frozen()
+        with self._lock:
+            if self._dirty.is_dirty:
+                self._freeze()
+        self._commit_frozen()
+        if self._replayed_size:
+            self._send_appended()
+        self._send_appended()
+        new = self._new
+        if new != NOTHING_NEW:  # queued during the commit of the data
+            with self._calls.unrecorded():
+                status = self._send_attributes(new)
+            with self._lock:
+                self._new = NOTHING_NEW if self._new is new else self._new
+                if not self._is_dirty:
+                    self._mtime_ns, self._dirty_since_s = 0, 0.0
+                self._journal.end_commit()
+            self.update(status)
 
-    def _send(self) -> None:
-        """Commit what is frozen; `_sending` is held."""
+    def _freeze(self) -> None:
+        """Hand the dirty ranges to the next commit, and start a new layer on top. The caller holds the lock."""
+        assert self._frozen is None, "one commit at a time"
+        self._journal.begin_commit()
+        self._frozen, self._dirty = self._dirty, DirtyRanges(self._dirty.size)
+        self._dirty_since_s = 0.0
+
+    def _commit_frozen(self) -> None:
+        """Commit the frozen ranges, if any. The caller holds `_commit_lock`."""
         if self._frozen is not None:
-            with self._calls.of(self._noted.commit_key):
+            with self._calls.recording(self._journal.commit_key):
                 self._send_frozen(self._frozen)
 
-    def _send_frozen(self, frozen: Changes) -> None:
+    def _send_frozen(self, frozen: DirtyRanges) -> None:
         new, asked_s = self._new, time.monotonic()
-        is_repeated = bool(self._calls.again)  # then calls that were made before some of the attributes came are it
+        is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         try:
             done = self._client.apply(
-                self._node.path(),
-                self._older,
+                self.node.path,
+                self._base,
                 frozen,
                 new,
-                mtime_us=self._mtime_us,
+                mtime_ns=self._mtime_ns,
                 chunk_size=self._chunk_size,
                 tried_size=self._tried_size,
                 emptied=self._emptied,
@@ -620,194 +569,138 @@ class Content:
             )
         except BaseException:
             with self._lock:
-                self.has_failed, self.cached_mark, self._changed_s = True, NO_MARK, time.monotonic()
-                if not self._calls.is_unanswered:  # else the same is asked for again
-                    self._give_up_sending(frozen)
+                self.has_failed, self.cached_version, self._dirty_since_s = True, NO_VERSION, time.monotonic()
+                if not self._calls.is_unanswered:  # otherwise the next commit replays the same calls
+                    self._thaw(frozen)
             raise
         with self._lock:
             self._frozen, self.has_failed = None, False
             self._tried_size, self._emptied, self._is_cut_refused = 0, None, False
-            has_more = self._changes.is_changed or self._appended  # their commit would overwrite the mtime
-            left = NewAttributes(mtime_us=new.mtime_us) if has_more else NOTHING_NEW
-            self._new = left if self._new is new and not is_repeated else self._new  # later ones still wait
-            if done.is_alone and new.mtime_us is None:
-                self._keep_write_time(done.status, asked_s)
+            has_more = self._dirty.is_dirty or self._appended  # their commit would overwrite the mtime
+            left = NewAttributes(mtime_us=new.mtime_us, mtime_rest_ns=new.mtime_rest_ns) if has_more else NOTHING_NEW
+            self._new = left if self._new is new and not is_replay else self._new
             if self._new != NOTHING_NEW:
-                self._changed_s = self._changed_s or time.monotonic()
-            before, after = mark_of(self._older), mark_of(done.status) if done.is_alone else NO_MARK
-            self.cached_mark = after if self.cached_mark == before else NO_MARK
-            # Of what was written through it the kernel knows the size, or it asks.
-            self._node.told_mark = after if self._node.told_mark in (before, HERE) else NO_MARK
-            self._see(done.status)
-            self._noted.settle()
-        self._nodes.hear(self._node, done.status, asked_s, is_change=True)
+                self._dirty_since_s = self._dirty_since_s or time.monotonic()
+            before, after = version_of(self._base), version_of(done.status) if done.is_alone else NO_VERSION
+            self.cached_version = after if self.cached_version == before else NO_VERSION
+            # The kernel tracks the size through its own writes.
+            self.node.kernel_version = after if self.node.kernel_version in (before, DIRTY_VERSION) else NO_VERSION
+            self._set_base(done.status)
+            self._journal.end_commit()
+        self._nodes.cache_change(self.node, done.status, asked_s)
 
-    def _keep_write_time(self, committed: FileStatus, asked_s: float) -> None:
-        """Queue the time of the last write if a commit that began much later stamped the file; the lock is held."""
-        is_late = time.time() - (time.monotonic() - asked_s) - self._mtime_us / 1e6 > MTIME_ERROR_MAX_S
-        is_last = not self._changes.is_changed and not self._appended and self._new.mtime_us is None
-        if is_late and is_last and 0 < self._mtime_us < committed.mtime_us:
-            self._keep(NewAttributes(mtime_us=self._mtime_us))
-
-    def _give_up_sending(self, frozen: Changes) -> None:
-        """Let what could not be committed wait with what came later; the lock is held."""
+    def _thaw(self, frozen: DirtyRanges) -> None:
+        """Merge the ranges of a failed commit with the later ones. The caller holds the lock."""
         if not self._tried_size:
-            frozen.cut_to = math.inf  # what counts is whether the program cuts it after the first try
+            frozen.min_size = math.inf  # only a truncation after the first attempt matters
         self._tried_size = max(self._tried_size, frozen.size)
-        self._noted.note()
-        frozen.add(self._changes)
-        self._changes, self._frozen = frozen, None
-        self._noted.give_up_sending(frozen)
+        self._journal.save_state()
+        frozen.add(self._dirty)
+        self._dirty, self._frozen = frozen, None
+        self._journal.abort_commit(frozen)
 
     def _send_appended(self) -> None:
-        """Append what waits for it, exactly once; where nobody can tell whether it got there, it is told as lost."""
+        """Commit the appended data exactly once. If the outcome cannot be determined, add it to `losses`."""
         with self._lock:
-            data = bytes(self._appended[: self._appended_first or None])
+            data = bytes(self._appended[: self._replayed_size or None])
             if not data:
                 return
-            if not self._appended_first:
-                self._noted.begin_sending()
-            self._appended_first = 0
-        with self._calls.of(self._noted.commit_key):
+            if not self._replayed_size:
+                self._journal.begin_commit()
+            self._replayed_size = 0
+        with self._calls.recording(self._journal.commit_key):
             self._append_once(data)
 
     def _append_once(self, data: bytes) -> None:
         asked_s = time.monotonic()
-        is_record = self._record is not None or self._appenders.is_for(self._older, len(data))
+        is_record = self._record is not None or self._appenders.is_for(self._base, len(data))
         try:
-            path = self._node.path()
             if is_record:
-                status = self._append_record(path, data)
+                status = self._append_record(data)
             else:
-                status = self._client.append_to(path, self._older.inode, data)
+                status = self._client.append_to(self.node.path, self._base, data, self._mtime_ns)
         except DfsError as error:
             with self._lock:
                 if self._calls.is_unanswered:
-                    self._appended_first = len(data)  # the same is asked for again
+                    self._replayed_size = len(data)
                 elif error.may_have_happened:
                     del self._appended[: len(data)]
-                    self._noted.settle(keeps_lines=True)
-                    self._count()
+                    self._journal.end_commit(keeps_appends=True)
+                    self._account()
                     self.losses = (*self.losses, error)
                 else:
-                    self._noted.give_up_sending()
+                    self._journal.abort_commit()
             raise
         with self._lock:
             del self._appended[: len(data)]
             if is_record:
-                self._node.appended_us = self._mtime_us
-            elif status.size == self._older.size + len(data):
-                self._keep_write_time(status, asked_s)
-            self._changed_s = time.monotonic() if self._is_waiting else 0.0
-            self._node.told_mark = NO_MARK  # others may have appended, too
-            self._see(status)
-            self._noted.settle(keeps_lines=True)
+                self.node.appended_ns = self._mtime_ns
+            self._dirty_since_s = time.monotonic() if self._is_dirty else 0.0
+            self.node.kernel_version = NO_VERSION  # other clients may have appended too
+            self._set_base(status)
+            self._journal.end_commit(keeps_appends=True)
         if is_record:
-            self._touch(path)
+            self._touch()
+        else:
+            self._nodes.cache_change(self.node, status, asked_s)
 
-    def _touch(self, path: str) -> None:
+    def _touch(self) -> None:
         """Update the mtime of a file with an open tail, whose records the masters do not see. Rate-limited.
 
         An explicit time would seal the tail, so the masters use their own clock.
         """
         now_s = time.monotonic()
-        if now_s - self._node.touched_s >= MTIME_ERROR_MAX_S and self._new.mtime_us is None:
-            self._node.touched_s = now_s
+        if now_s - self.node.touched_s >= TOUCH_INTERVAL_S and self._new.mtime_us is None:
+            self.node.touched_s = now_s
             with suppress(DfsError), self._calls.unrecorded():  # the record is stored; sealing sets the mtime, too
                 new = NewAttributes(mtime_us=TIME_NOW)
-                self._client.set_attributes(path, new, follow_symlinks=False, inode=self._older.inode)
+                self._client.set_attributes(self.node.path, new, follow_symlinks=False, inode=self._base.inode)
 
-    def _append_record(self, path: str, data: bytes) -> FileStatus:
-        """Append to the tail of a file; an earlier server may have done it."""
+    def _append_record(self, data: bytes) -> FileStatus:
+        """Append a record to the open tail, unless the previous daemon has done so."""
 
-        def note(identity: bytes, number: int) -> None:
+        def save(identity: bytes, sequence: int) -> None:
             with self._lock:
-                self._record = identity, number
-                self._noted.note()
+                self._record = identity, sequence
+                self._journal.save_state()
 
+        inode, path = self._base.inode, self.node.path
         try:
             if self._record is None:
-                offset: int | None = self._appenders.append(self._older.inode, path, data, note)
+                offset: int | None = self._appenders.append(inode, path, data, save)
             else:
-                offset = self._append_again(data, *self._record)
+                offset = self._appenders.append_again(inode, path, data, *self._record)
         finally:
-            self._record = None  # what comes next is another one
-        if offset is None:
-            return self._client.look(self._node.path())
-        return structs.replace(self._older, size=offset + len(data))
+            self._record = None
+        return self._client.lookup(path) if offset is None else structs.replace(self._base, size=offset + len(data))
 
-    def _append_again(self, data: bytes, identity: bytes, number: int) -> int | None:
-        """Append what an earlier server may have appended, wherever the file is by now."""
-        while True:
-            name_changes = self.name_changes
-            try:
-                return self._appenders.append_again(self._older.inode, self._node.path(), data, identity, number)
-            except MOVED:
-                if self._is_deleted or (name_changes == self.name_changes and not self._moved.find((self,))):
-                    raise
-
-    def _see(self, status: FileStatus) -> None:
-        """Go on from a version that was committed here; the lock is held."""
-        self._older, self._reader = status, None
-        self._node.mark = mark_of(status)  # before anybody is told that nothing waits
-        if self._changes.is_changed:
-            self._changes.go_on_upon(status.size)
+    def _set_base(self, status: FileStatus) -> None:
+        """Continue from a version that this mount has committed. The caller holds the lock."""
+        self._base, self._reader = status, None
+        self.node.committed_version = version_of(status)  # before any thread can see the file as clean
+        if self._dirty.is_dirty:
+            self._dirty.rebase(status.size)
         else:
-            self._changes = Changes(status.size)
-        if not self._is_waiting:
-            self._mtime_us = 0  # a program may set another time, which counts then
-        self._count()
-
-    # --- names ----------------------------------------------------------------------------------------------
-
-    @contextmanager
-    def resting(self) -> Iterator[None]:
-        """Keep commits away while the file's name changes."""
-        with self._sending:
-            yield
-            with self._lock:
-                self.name_changes += 1
-                if not self._is_deleted:
-                    self._reader = None  # it knows the old name
-
-    @contextmanager
-    def being_deleted(self) -> Iterator[None]:
-        """Let the file live on here, without a name, when the block deletes it: its bytes can be read for a while."""
-        with self._sending:
-            if self._older.size and not self._is_deleted and not self._located:
-                path = self._node.path()
-                self._client.rename(path, path)  # ends an open tail, which could not be read without a name
-                located = self._client.locate(path)
-                reader = self._client.reopen(located)
-                self.see(reader.status)
-                with self._lock:
-                    self._located, self._reader = located, reader
-                    self._noted.note()
-            try:
-                yield
-            except BaseException:
-                with self._lock:
-                    self._located = b""
-                    self._noted.note()
-                raise
-            self.lose_name()
-
-    def lose_name(self) -> None:
-        """Live on here only: the file was deleted, and the masters know it no more."""
-        with self._lock:
-            self._is_deleted = True
-            self._noted.note()
-            if self._appended:  # the masters place it no more
-                self._changes.write(self._changes.size, self._appended)
-                self._appended = bytearray()
-            self._count()
+            self._dirty = DirtyRanges(status.size)
+        if not self._is_dirty:
+            self._mtime_ns = 0
+        self._account()
 
     def close(self) -> None:
-        """Give the memory back when the last handle is gone; what could not be committed by then is lost."""
+        """Release the memory after the last handle is closed. Changes that are still dirty are lost."""
         with self._lock:
-            self._share.change(-self._counted)
-            self._counted = 0
-            self._calls.forget([self._noted.commit_key])
-            self._noted.close()
-            if self._is_waiting and not self._is_deleted:
-                log.error("mount_bytes_lost", path=self._older.path, size=self._changes.written + len(self._appended))
+            self._memory.add(-self._accounted)
+            self._accounted = 0
+            self._calls.forget([self._journal.commit_key])
+            self._journal.close()
+            if self._is_dirty:
+                log.error("mount_bytes_lost", path=self._shown_path, size=self._dirty.written + len(self._appended))
+
+
+def send_attributes(client: MountClient, nodes: Nodes, node: Node, new: NewAttributes) -> FileStatus:
+    """Change the attributes of a node on the masters, and cache the result."""
+    asked_s = time.monotonic()
+    status = client.set_attributes(node.path, new, follow_symlinks=False, inode=node.inode)
+    node.acls = dict(status.xattrs)
+    nodes.cache_change(node, status, asked_s)
+    return status

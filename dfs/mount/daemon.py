@@ -34,11 +34,11 @@ from dfs.errors import (
 )
 from dfs.log import configure, get_logger
 from dfs.mount import protocol as k
-from dfs.mount.cluster import MountClient
+from dfs.mount.client import MountClient
 from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, detach, mount, mounts, set_readahead
-from dfs.mount.folder import Folder
+from dfs.mount.filesystem import Filesystem
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.holder import RESTART_SIGNAL, TRIAL, Held, Supervisor, new_held, python
-from dfs.mount.notes import Notes
 from dfs.mount.options import MountOptions
 from dfs.mount.server import Server, begin, notify
 from dfs.net.auth import ClusterKey
@@ -192,7 +192,7 @@ def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callabl
 def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[[DfsError], None]) -> None:
     """Run one daemon: the first one, which mounts, or a successor, which takes over."""
     gc.disable()  # restoring the handover state creates no garbage, and collections would dominate its time
-    notes, options, folder, supervisor = Notes(held.memory), task.options, task.folder, os.getppid()
+    handover, options, folder, supervisor = HandoverState(held.memory), task.options, task.folder, os.getppid()
 
     def restart() -> None:
         """Ask the supervisor for a restart. The next daemon replies to the request that caused it."""
@@ -200,7 +200,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             raise OSError(errno.EOPNOTSUPP, "the supervisor has exited")
         os.kill(supervisor, RESTART_SIGNAL)
 
-    with MountClient(task.access, timeout_s=options.timeout_s, notes=notes.calls) as client:
+    with MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls) as client:
         if held.is_first:
             _wait_for_cluster(client, is_patient=options.is_patient, waiting=waiting)
             fd = mount(folder, task.source or f"{task.access.cluster}:{task.path}", options)
@@ -211,13 +211,13 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             features = begin(fd, locks) if held.is_first else k.WANTED  # a successor has them in the handover state
             can_resend = k.Feature.HAS_RESEND in features if held.is_first else held.can_resend
             memory_size, notifying = options.memory_size, partial(notify, fd)
-            content = Folder(
+            content = Filesystem(
                 client,
                 task.path,
                 memory_size=memory_size,
                 notify=notifying,
                 is_async=options.is_async,
-                notes=notes,
+                handover=handover,
                 features=features,
             )
             server = Server(fd, content, restart=restart if can_resend else None)

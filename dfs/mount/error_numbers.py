@@ -8,7 +8,7 @@ from typing import Final
 from dfs import errors
 
 _NUMBERS: Final[tuple[tuple[tuple[type[Exception], ...], int], ...]] = (
-    ((errors.InvalidName, UnicodeEncodeError), errno.EILSEQ),  # what is too long is refused before
+    ((errors.InvalidName,), errno.ENAMETOOLONG),  # the kernel and the handlers reject all other invalid names
     ((errors.InvalidArgument,), errno.EINVAL),
     ((errors.Conflict,), errno.ESTALE),
     ((errors.LimitExceeded,), errno.EFBIG),
@@ -21,6 +21,8 @@ _NUMBERS: Final[tuple[tuple[tuple[type[Exception], ...], int], ...]] = (
 
 def error_number(error: BaseException) -> int:
     """Return the number of an error; EIO for what no program expects."""
+    if isinstance(error, errors.LimitExceeded) and "links" in error.details:
+        return errno.EMLINK
     for kinds, number in _NUMBERS:
         if isinstance(error, kinds):
             return number

@@ -1,7 +1,6 @@
-"""What other machines change, told by the masters as it happens, so that the kernel may keep names and attributes for
-long: it gets a notice for each, and asks anew.
+"""Follows the masters' change feed, and invalidates the kernel's dentries and attributes for each remote change.
 
-Notices have threads of their own (dfs.mount.notices): one that answers requests must not wait for others' answers.
+This lets the kernel cache them for long. While the feed is down, everything expires within a second.
 """
 
 from __future__ import annotations
@@ -16,103 +15,107 @@ from typing import Final
 from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.mount import protocol as k
-from dfs.mount.cluster import MountClient
-from dfs.mount.nodes import NOTHING, Node, Nodes
-from dfs.mount.notices import Notice, Notices
-from dfs.paths import ROOT
+from dfs.mount.client import MountClient
+from dfs.mount.invalidation import Invalidator, Notification
+from dfs.mount.nodes import Node, Nodes
+from dfs.net.parts import Kind
+from dfs.paths import SNAPSHOTS
 
-WAIT_MS: Final = 300  # that the leader waits for a change before it says that there is none
-TIMEOUT_S: Final = 1.0  # without a word from it the kernel is told to ask for everything
-PAUSE_S: Final = 0.3  # before the next try
-AGAIN_S: Final = 0.5  # after which a notice is repeated: an older answer may have been on its way to the kernel
+WAIT_MS: Final = 300  # how long the leader holds a poll while nothing changes
+TIMEOUT_S: Final = 1.0  # without a reply in this time, the kernel's caches are invalidated
+RETRY_S: Final = 0.3  # between polls that fail
+REPEAT_S: Final = 0.5  # each invalidation is repeated, because an older reply may have been on its way to the kernel
 
 log = get_logger(__name__)
 
 
 class ChangeFeed:
-    """Follows the changes of others from `start` until `close`."""
+    """Follows the changes of other clients from `start` until `close`."""
 
-    def __init__(self, client: MountClient, nodes: Nodes, notify: Callable[[Notice], None]) -> None:
+    def __init__(self, client: MountClient, nodes: Nodes, notify: Callable[[Notification], None]) -> None:
         self._notify = notify
-        self._client, self._nodes, self._notices = client, nodes, Notices(self._tell)
+        self._client, self._nodes, self._invalidator = client, nodes, Invalidator(self._send)
         self._feed, self._last = 0, 0
-        self._is_kept = True  # the kernel may keep names for long, be it since an earlier server
-        self._sent: deque[tuple[float, int, Notice]] = deque()  # notices that are to be repeated, and when
+        self._is_started = False
+        self._is_cached = True  # the kernel may hold long-lived entries, possibly from the previous daemon
+        self._repeats: deque[tuple[float, int, Notification]] = deque()  # with the time at which each is due
         self._has_ended = threading.Event()
 
     def start(self) -> None:
         """Start the background thread. Requires a kernel with `Feature.HAS_EXPIRE_ONLY`."""
+        self._is_started = True
         threading.Thread(target=self._run, name="dfs-mount-feed", daemon=True).start()
 
-    def _tell(self, notice: Notice) -> None:
-        if not self._nodes.is_asked(k.outdated(notice)):
-            self._notify(notice)
-
     def close(self) -> None:
-        """End soon."""
+        """Stop after the current poll."""
         self._has_ended.set()
-        self._notices.close()
+        self._invalidator.close()
+
+    def expire(self, directory: Node, name: str) -> None:
+        """Make the kernel look up a name again, after the requests that are running in its directory."""
+        if self._is_started:  # otherwise all dentries are short-lived
+            self._invalidator.send(directory.id, k.invalidate_entry(directory.id, name))
+
+    def _send(self, notification: Notification) -> None:
+        if not self._nodes.is_uncached(k.invalidated_node(notification)):
+            self._notify(notification)
 
     def _run(self) -> None:
-        """The root of the thread."""
         try:
             while not self._has_ended.is_set():
                 try:
-                    self.hear()
-                except DfsError as error:  # also of masters of an earlier release, until they are upgraded
-                    self._lose(error.message)
-                    self._has_ended.wait(PAUSE_S)
+                    self.poll()
+                except DfsError as error:  # includes masters of a release without the feed
+                    self._disconnect(error.message)
+                    self._has_ended.wait(RETRY_S)
         except Exception:
             log.exception("mount_feed_crashed")
-            self._lose("a bug")
+            self._disconnect("internal error")
         finally:
-            self._nodes.follow(math.inf)
+            self._nodes.track(math.inf)
 
-    def hear(self) -> None:
-        """Wait for the next changes, and tell the kernel."""
+    def poll(self) -> None:
+        """Wait for the next changes, and invalidate what they affect."""
         reply = self._client.changes_since(self._feed, self._last, WAIT_MS, TIMEOUT_S)
-        self._is_kept = True
+        self._is_cached = True
         if reply.is_gap:
-            self._forget_all(self._nodes.follow(time.monotonic()))
-        notices: dict[bytes, tuple[int, Notice]] = {}  # many of them are about one directory
-        for path in reply.paths:
-            for directory, notice in self._changed(path):
-                notices[b"".join(notice)] = directory, notice
-        for directory, notice in notices.values():
-            self._notices.send(directory, notice)
-            self._sent.append((time.monotonic() + AGAIN_S, directory, notice))
+            self._invalidate_all(self._nodes.track(time.monotonic()))
+        distinct: dict[bytes, tuple[int, Notification]] = {}  # many changes concern the same directory
+        for change in reply.inodes:
+            for queue, notification in self._changed(*change):
+                distinct[b"".join(notification)] = queue, notification
+        for queue, notification in distinct.values():
+            self._invalidator.send(queue, notification)
+            self._repeats.append((time.monotonic() + REPEAT_S, queue, notification))
         self._feed, self._last = reply.feed, reply.last
-        while self._sent and self._sent[0][0] <= time.monotonic():
-            self._notices.send(*self._sent.popleft()[1:])
+        while self._repeats and self._repeats[0][0] <= time.monotonic():
+            self._invalidator.send(*self._repeats.popleft()[1:])
 
-    def _changed(self, path: str) -> Iterator[tuple[int, Notice]]:
-        """Yield what the kernel must hear of a change, and where: as little as can be, since names wait."""
-        found, root = self._nodes.changed_elsewhere(path), self._nodes.root.name
-        if root != ROOT and f"{root}/".startswith(f"{path.rstrip('/')}/"):  # all that is mounted has another place
-            self._forget_all(self._nodes.follow(time.monotonic()))
-        elif found is not None:
-            yield from self._about(*found)
+    def _changed(self, directory_inode: int, name: str, inode: int) -> Iterator[tuple[int, Notification]]:
+        """Discard the daemon's caches for one change, and yield the kernel's invalidations with their queues."""
+        for node in self._nodes.changed_remotely(inode) if inode else ():
+            yield (node.parent or node).id, k.invalidate_inode(node.id, with_pages=False)
+        for directory in self._nodes.changed_remotely(directory_inode) if directory_inode else ():
+            yield directory.id, k.invalidate_inode(directory.id, with_pages=True)  # its cached listing
+            if self._nodes.has_dentry(directory, name):  # only if necessary, because this waits for the directory lock
+                yield directory.id, k.invalidate_entry(directory.id, name)
+            if name == SNAPSHOTS and (snapshots := directory.children.get(name)) is not None:
+                self._nodes.snapshots_changed(snapshots)
+                yield from self._everything_in(snapshots)
 
-    @staticmethod
-    def _about(directory: Node, name: str, child: Node | None) -> Iterator[tuple[int, Notice]]:
-        yield directory.id, k.invalidate_inode(directory.id, with_pages=True)  # the names in it
-        if name:
-            yield directory.id, k.invalidate_entry(directory.id, name)
-        if child is not None:
-            yield directory.id, k.invalidate_inode(child.id, with_pages=False)
+    def _everything_in(self, node: Node) -> Iterator[tuple[int, Notification]]:
+        for name in (*tuple(node.children), *(self._nodes.take_absent(node) if node.absent else ())):
+            yield node.id, k.invalidate_entry(node.id, name)
+        yield node.id, k.invalidate_inode(node.id, with_pages=node.kind is Kind.DIRECTORY)
 
-    def _lose(self, reason: str) -> None:
-        """Let the kernel ask for everything, once: changes may pass unheard."""
-        if self._is_kept:
+    def _disconnect(self, reason: str) -> None:
+        """Invalidate everything, once per outage, because changes may go unreported."""
+        if self._is_cached:
             log.info("mount_changes_lost", reason=reason)
-            self._feed, self._last, self._is_kept = 0, 0, False
-            self._forget_all(self._nodes.follow(math.inf))
+            self._feed, self._last, self._is_cached = 0, 0, False
+            self._invalidate_all(self._nodes.track(math.inf))
 
-    def _forget_all(self, nodes: Iterable[Node]) -> None:
+    def _invalidate_all(self, nodes: Iterable[Node]) -> None:
         for node in nodes:
-            parent = node.parent
-            if parent is not None:
-                self._notices.send(parent.id, k.invalidate_entry(parent.id, node.name))
-            for name in self._nodes.forget_absent(node) if node.absent else ():
-                self._notices.send(node.id, k.invalidate_entry(node.id, name))
-            self._notices.send(node.id, k.invalidate_inode(node.id, with_pages=node.children is not NOTHING))
+            for queue, notification in self._everything_in(node):
+                self._invalidator.send(queue, notification)

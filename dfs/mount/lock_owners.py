@@ -15,7 +15,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from dfs.mount.notes import LockOwnerNote, Notes
+from dfs.mount.handover.state import HandoverState, LockOwnerNote
 
 RELEASE_GAP_MAX_S: Final = 0.25  # how long a RELEASE that the kernel has queued may take to reach its handler
 CLOSED_FOR_S: Final = 1.0  # how long after a FLUSH a RELEASE is expected
@@ -39,12 +39,12 @@ class _Handle:
 class LockOwners:
     """Thread-safe. The registrations survive a restart of the daemon."""
 
-    def __init__(self, notes: Notes) -> None:
-        self._notes = notes
+    def __init__(self, handover: HandoverState) -> None:
+        self._handover = handover
         self._changed = threading.Condition()
         self._handles: dict[int, _Handle] = {}
         self._by_owner: dict[Owner, set[int]] = {}
-        for record, note in notes.lock_owners():
+        for record, note in handover.lock_owners():
             self._register(record.key, Owner(note.inode, note.owner, note.is_flock), record.place)
 
     def add(self, handle: int, owner: Owner) -> None:
@@ -56,14 +56,14 @@ class LockOwners:
 
     def _register_new(self, handle: int, owner: Owner) -> None:
         if handle not in self._by_owner.get(owner, ()):
-            self._register(handle, owner, self._notes.note_lock_owner(handle, LockOwnerNote(*owner)))
+            self._register(handle, owner, self._handover.save_lock_owner(handle, LockOwnerNote(*owner)))
 
     def _register(self, handle: int, owner: Owner, place: int) -> None:
         self._handles.setdefault(handle, _Handle()).owners[owner] = place
         self._by_owner.setdefault(owner, set()).add(handle)
 
     def _unregister(self, handle: int, owner: Owner) -> None:
-        self._notes.records.drop([self._handles[handle].owners.pop(owner)])
+        self._handover.records.drop([self._handles[handle].owners.pop(owner)])
         self._by_owner[owner].remove(handle)
         if not self._by_owner[owner]:
             del self._by_owner[owner]

@@ -11,7 +11,7 @@ import errno
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -20,13 +20,14 @@ from dfs.client.locks import PAUSE_MAX_S, PAUSE_MIN_S, LockHolder
 from dfs.errors import DfsError, LimitExceeded
 from dfs.log import get_logger
 from dfs.mount import protocol as k
+from dfs.mount.content import Content
 from dfs.mount.error_numbers import error_number
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.lock_owners import LockOwners, Owner
-from dfs.mount.moved import MOVED
-from dfs.mount.names import Handler, refusal
-from dfs.mount.nodes import NO_MARK, Node, Nodes
-from dfs.mount.notes import Notes
+from dfs.mount.names import Handler, os_error
+from dfs.mount.nodes import Node, Nodes
 from dfs.mount.open_files import Notify
+from dfs.mount.status import GONE, NO_VERSION
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileLock
 
@@ -71,7 +72,8 @@ class LockRequests:
         handlers: dict[type[k.Body], Handler],
         locking: Callable[[int, Node], None] = lambda _handle, _node: None,
         *,
-        notes: Notes | None = None,
+        contents: Mapping[Node, Content] | None = None,
+        handover: HandoverState | None = None,
         inherited: Callable[[], Iterable[FileLock]] | None = None,
     ) -> None:
         """`handlers`: those of other requests; where a program closes a file, its locks go with it. `locking`
@@ -79,7 +81,8 @@ class LockRequests:
         earlier daemon took any."""
         self._holder, self._nodes, self._notify = holder, nodes, notify
         self._locking = locking
-        self._owners = LockOwners(notes or Notes())
+        self._contents = {} if contents is None else contents
+        self._owners = LockOwners(handover or HandoverState())
         self._list_inherited = inherited
         self._inherited: dict[int, set[Owner]] = {}  # by inode
         self._flush_file, self._release_file = handlers[k.Flush], handlers[k.Release]
@@ -117,8 +120,8 @@ class LockRequests:
             if not self._holder.may_have(lock.inode, lock.owner, is_flock=lock.is_flock):
                 return ()
             try:
-                if node.content is not None and node.content.needs_commit:
-                    node.content.commit()
+                if (content := self._contents.get(node)) is not None and content.is_dirty:
+                    content.commit()
             finally:
                 self._give_up(lock)
             return ()
@@ -127,7 +130,7 @@ class LockRequests:
         self._owners.add(body[0], _owner_of(lock))
         reply = self._take(lock) if body[7] else self._after_releases(self._take, lock)
         if reply.blocker is not None and not body[7]:
-            raise refusal(errno.EAGAIN)
+            raise os_error(errno.EAGAIN)
         if reply.blocker is None:
             try:
                 if self._is_current(node):
@@ -138,7 +141,7 @@ class LockRequests:
             waiting.is_taken = True
         with self._changed:
             if header.unique in self._signalled and not waiting.is_taken:
-                raise refusal(errno.EINTR)
+                raise os_error(errno.EINTR)
             self._need_thread()
             self._waiting[header.unique] = waiting
         return None
@@ -163,7 +166,7 @@ class LockRequests:
             return self._holder.take(lock)
         except LimitExceeded as error:
             log.warning("lock_refused", reason=error.message)
-            raise refusal(errno.ENOLCK) from None
+            raise os_error(errno.ENOLCK) from None
         finally:
             with self._changed:
                 self._taking.remove(taking)
@@ -196,7 +199,7 @@ class LockRequests:
     def _orphans(self, node: Node) -> set[Owner]:
         """Return the owners that an earlier daemon left on a file, if its last handle is being released. Earlier
         releases did not record which handle holds an OFD lock."""
-        if node.content is None or node.content.user_count > 1:
+        if (content := self._contents.get(node)) is None or content.user_count > 1:
             return set()
         if (list_inherited := self._list_inherited) is not None:
             with suppress(DfsError):  # the next RELEASE tries again
@@ -211,8 +214,8 @@ class LockRequests:
     def _unlock(self, node: Node | None, owners: list[Owner]) -> None:
         """Commit a file and release all locks of these owners, if they have any."""
         owners = self._with_locks(owners)
-        content = None if node is None else node.content
-        if owners and content is not None and content.needs_commit:
+        content = None if node is None else self._contents.get(node)
+        if owners and content is not None and content.is_dirty:
             content.commit_quietly()
         for owner in owners:
             with self._changed:
@@ -235,20 +238,20 @@ class LockRequests:
 
     def _is_current(self, node: Node, *, invalidates: bool = False) -> bool:
         """Look what others have changed in a file that was locked; return whether the kernel's pages are of now."""
-        content = node.content
+        content = self._contents.get(node)
         if content is None:
             return True
         try:
-            if content.needs_commit:
+            if content.is_dirty:
                 content.commit()
-            mark = content.refresh()
-        except MOVED:  # it has lost its name; who has it open may lock it
+            version = content.update(content.refresh())
+        except GONE:  # a stale handle can still be locked
             return True
-        if mark == content.cached_mark != NO_MARK:  # NO_MARK: another program here has written since
+        if version == content.cached_version != NO_VERSION:  # NO_MARK: another program here has written since
             return True
         if invalidates:
             self._notify(k.invalidate_inode(node.id, with_pages=True))
-            content.cached_mark = mark
+            content.cached_version = version
         return invalidates
 
     # --- waiting --------------------------------------------------------------------------------------------

@@ -1,261 +1,312 @@
-"""Requests about names and attributes: look up, list, make, remove, rename, and how full the cluster is.
+"""Handlers for the namespace (lookup, mkdir, symlink, link, unlink, rename, statfs), and the replies with attributes.
 
-The kernel keeps names and attributes for `FOLLOWED_VALID_S`, and is told what other machines change meanwhile
-(dfs.mount.feed); for `VALID_S` where that is not sure. Whoever asks for a second name in a directory will ask for more:
-then it is fetched whole.
+The kernel caches dentries and attributes for `TRACKED_VALID_S` while the change feed can invalidate them, and otherwise
+for `VALID_S`. Two lookups in quick succession fetch the whole directory, because more usually follow.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import stat
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from dfs import acl, errors, paths
 from dfs.mount import protocol as k
-from dfs.mount.cluster import GrowingStatus, MountClient, attributes_of
+from dfs.mount.client import MountClient
 from dfs.mount.content import Content
-from dfs.mount.nodes import HERE, NO_ACLS, Listing, Node, Nodes, mark_of
+from dfs.mount.nodes import NO_ACLS, Listing, Node, Nodes
+from dfs.mount.status import DIRTY_VERSION, GrowingStatus, attributes_of, version_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
-VALID_S: Final = 0.7  # with the age of a listing that answers, one second
-FOLLOWED_VALID_S: Final = 60.0  # while the masters tell what others change
-LOOKUPS_WITHIN_S: Final = 0.2  # two lookups in a directory so close together fetch it whole,
-LOOKUPS_IN_ORDER: Final = 4  # and so many in order a part of one that is too large for that
-NO_REPLACE: Final = 1  # of a rename
+VALID_S: Final = 0.7  # one second, together with the age of a cached listing
+TRACKED_VALID_S: Final = 60.0
+LOOKUPS_WITHIN_S: Final = 0.2  # two lookups within this time fetch the directory
+LOOKUPS_IN_ORDER: Final = 4  # this many lookups in ascending order fetch one page of a large directory
+RETRY_WITHIN_S: Final = 10.0  # how long the kernel may take to retry a system call after ESTALE
+VERIFIED_NAMES_MAX: Final = 4  # the most recent names of a hard-linked file that an open verifies
+RENAME_NOREPLACE: Final = 1
+RENAME_EXCHANGE: Final = 2
 PERMISSIONS: Final = 0o7777
 DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
-BLOCK_SIZE: Final = 4096  # in which space is told
-FILES_MAX: Final = 20_000_000  # that a cluster is made for
+BLOCK_SIZE: Final = 4096  # the unit of statfs(2)
 
-Handler = Callable[[k.Header, k.Body], tuple[bytes | bytearray | memoryview, ...] | None]  # None: answered later
-ABSENT: Final = (errors.NotFound, errors.NotADirectory, errors.InvalidName)
+Handler = Callable[[k.Header, k.Body], tuple[bytes | bytearray | memoryview, ...] | None]  # None: it replies later
+ABSENT: Final = (errors.NotFound, errors.NotADirectory)
 
 
-def refusal(number: int) -> OSError:
-    """Return the error that a program is to see."""
+def os_error(number: int) -> OSError:
+    """Return the exception that makes a request fail with this errno."""
     return OSError(number, os.strerror(number))
 
 
 class Names:
-    """Thread-safe. Each handler returns the body of its answer, or raises."""
+    """Thread-safe. Each handler returns the body of its reply, or raises."""
 
-    def __init__(self, client: MountClient, nodes: Nodes) -> None:
-        self._client = client
-        self._nodes = nodes
+    def __init__(
+        self, client: MountClient, nodes: Nodes, contents: Mapping[Node, Content], expire: Callable[[Node, str], None]
+    ) -> None:
+        """`contents` holds the open files. `expire` invalidates a dentry after the current request."""
+        self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
+        self._retrying: dict[int, float] = {}  # by thread ID: when its request failed with ESTALE
         self.handlers: dict[type[k.Body], Handler] = {
             k.Lookup: self._lookup,
             k.MakeDirectory: self._make_directory,
-            k.MakeSymlink: self._make_link,
+            k.MakeSymlink: self._make_symlink,
             k.ReadLink: self._read_link,
+            k.Link: self._link,
             k.Unlink: self._unlink,
             k.RemoveDirectory: self._remove_directory,
             k.Rename: self._rename,
-            k.StatFs: self._space,
+            k.StatFs: self._statfs,
         }
 
-    # --- looking --------------------------------------------------------------------------------------------
+    # --- attributes -----------------------------------------------------------------------------------------
 
     def attributes(self, node: Node, status: FileStatus) -> k.Attributes:
-        """Return what the kernel is told of a node: what was written here counts, also before the masters know it."""
+        """Return the attributes of a node for the kernel: `status` with the uncommitted changes applied."""
         while True:
-            present = node.content.present() if node.content is not None else None
-            mark = (status.version, status.size) if present is None else HERE
-            if present is not None or mark >= node.mark:
+            content = self._contents.get(node)
+            dirty = None if content is None else content.dirty_status()
+            version = (status.version, status.size) if dirty is None else DIRTY_VERSION
+            if dirty is not None or version >= node.committed_version:
                 break
-            status = self.status(node)  # the other one was asked for before a commit, and would hide what it brought
-        node.told_mark = mark
-        node.group = status.gid if status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY else None
+            status = self.status(node)  # the given one predates a local commit
+        node.kernel_version = version
+        node.inherited_gid = status.gid if status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY else None
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
-        node.is_told = True
-        found = attributes_of(present or status, status.inode if not node.salt else node.shown_inode(status.inode))
-        if present is None and isinstance(status, GrowingStatus) and node.appended_us > status.mtime_us:
-            appended_ns = node.appended_us * 1000  # the masters lag by up to `MTIME_ERROR_MAX_S`
-            found = found._replace(
-                atime_ns=appended_ns, mtime_ns=appended_ns, ctime_ns=max(found.ctime_ns, appended_ns)
-            )
-        if node.atime_ns is not None:
-            found = found._replace(atime_ns=node.atime_ns)
-        if node.parent is None and not node.place and node.id != k.ROOT:
-            return found._replace(link_count=0)  # its name is gone
-        return found
+        found = attributes_of(dirty or status, node.shown_inode(status.inode) if node.salt else status.inode)
+        if dirty is not None:
+            found = found._replace(link_count=status.link_count)
+        elif isinstance(status, GrowingStatus) and (appended_ns := node.appended_ns) > found.mtime_ns:
+            ctime_ns = max(found.ctime_ns, appended_ns)  # the masters lag by up to `TOUCH_INTERVAL_S`
+            found = found._replace(atime_ns=appended_ns, mtime_ns=appended_ns, ctime_ns=ctime_ns)
+        return found if node.atime_ns is None else found._replace(atime_ns=node.atime_ns)
 
     def entry(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
-        """Return the body that names an entry, to which the kernel refers once more; `asked_s`: of what status."""
-        node = self._nodes.refer(parent, name, status, self._moved(parent, name, status))
-        node.verified_s = max(node.verified_s, asked_s)
+        """Return the reply for an entry whose status was requested at `asked_s`, and count the kernel's reference."""
+        node = self._nodes.refer(
+            parent, name, status, is_unique=self._client.adapter.is_unique(parent, name, status.inode)
+        )
+        if status.link_count > 1 and not node.aliases:
+            node.validated = status.link_count, status.ctime_us
         try:
-            return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node))
+            reply = k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node))
         except BaseException:
-            self._nodes.forget(node.id, 1)  # the kernel does not hear of it
+            self._nodes.forget(node.id, 1)  # the kernel gets an error instead
             raise
+        node.has_attributes |= not node.is_open and asked_s >= max(node.changed_s, node.remote_change_s)
+        return reply
 
-    def _moved(self, parent: Node, name: str, status: FileStatus) -> Node | None:
-        """Return the node of a file that is open here and that others have moved to this place. One that was restored
-        from a snapshot may have the same inode."""
-        node = self._nodes.opened(status.inode)
-        if node is None or parent.salt or parent.name == paths.SNAPSHOTS or self._nodes.child(parent, name) is node:
-            return None
-        with contextlib.suppress(errors.Conflict):  # it was deleted here
-            (now,) = self._client.find_files([node.trace()], 0).paths
-            if now == paths.join(parent.path(), name):
-                return node
-        return None
+    def attributes_reply(self, node: Node) -> bytes:
+        """Return the reply to GETATTR or SETATTR."""
+        status, asked_s = self._committed_status(node)
+        reply = k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
+        node.has_attributes |= asked_s >= max(node.changed_s, node.remote_change_s)
+        return reply
 
     def _valid_s(self, status: FileStatus, asked_s: float, *nodes: Node) -> float:
-        """Return how long the kernel may keep what was said of the last node at `asked_s`."""
-        if nodes[-1].is_asked:
+        """Return how long the kernel may cache a reply about the last of these nodes."""
+        if nodes[-1].is_uncached:
             return 0.0
-        content = nodes[-1].content
+        content = self._contents.get(nodes[-1])
         if (content is not None and content.is_writable) or isinstance(status, GrowingStatus):
             return VALID_S
-        return FOLLOWED_VALID_S if self._nodes.is_followed(asked_s, *nodes) else VALID_S
+        return TRACKED_VALID_S if self._nodes.is_tracked(asked_s, *nodes) else VALID_S
 
     def status(self, node: Node) -> FileStatus:
-        """Ask for the status of a node; raise `Conflict` when something else, or nothing, is at its place. Then the
-        kernel looks for the name again."""
-        while True:
-            path, mark, asked_s = node.path(), node.mark, time.monotonic()
-            try:
-                status = self._client.look(path)
-            except ABSENT:
-                if node.path() != path:  # it was renamed meanwhile
-                    continue
-                self._nodes.doubt(node)
-                raise errors.Conflict(f"{path!r} is gone") from None
-            if status.inode != node.inode:
-                if node.path() != path:
-                    continue
-                self._nodes.doubt(node)
-                raise errors.Conflict(f"{path!r} is something else than before")
-            if mark_of(status) < mark == node.mark:
-                node.mark = mark_of(status)  # a snapshot was restored
-            node.verified_s = asked_s
-            self._nodes.hear(node, status, asked_s)
-            return status
-
-    def directory(self, number: int) -> Node:
-        """Return the directory in which a request resolves a name. Calls go by path, so raise `Conflict` if another
-        client has moved the directory: its path may lead into a different tree."""
-        node = self._nodes[number]
-        if node.may_have_moved:
-            self.status(node)
-        return node
-
-    def _verify(self, *directories: Node) -> None:
-        """Raise `Conflict` unless the paths of these directories still lead to them."""
-        for directory in dict.fromkeys(directories):
-            if directory is not self._nodes.root:
-                self.status(directory)
-
-    def _lookup(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, name = self.directory(header.node), body[0]
-        while True:
-            known = self._nodes.child(parent, name)
-            status, asked_s = self.find(parent, name)
-            if self._nodes.child(parent, name) is known:
-                break  # else something else came here meanwhile, for which the answer must not be taken
-        if status is not None:
-            return (self.entry(parent, name, status, asked_s),)
-        return (k.entry(0, None, FOLLOWED_VALID_S if self._nodes.keeps_absent(parent, name, asked_s) else VALID_S),)
-
-    def find(self, parent: Node, name: str) -> tuple[FileStatus | None, float]:
-        """Return what an entry of a directory is, None when there is none, and when that was asked for."""
-        check_length(name)
-        listing = self._nodes.listing(parent)
-        now_s, asked_s = time.monotonic(), parent.asked_s
-        parent.asked_run = parent.asked_run + 1 if name > parent.asked_name else 0
-        parent.asked_s, parent.asked_name = now_s, name
-        if (listing is None or not listing.covers(name)) and now_s - asked_s < LOOKUPS_WITHIN_S:
-            listing = self._fetch(parent, name)
-        if listing is not None and listing.covers(name) and name != paths.SNAPSHOTS:
-            status = listing.entries.get(name)
-            if status is not None or name not in listing.entries:
-                return status, listing.asked_s
-        path, asked_s = paths.join(parent.path(), name), time.monotonic()
-        if len(path) * 4 > paths.PATH_SIZE_MAX and len(os.fsencode(path)) > paths.PATH_SIZE_MAX:
-            raise refusal(errno.ENAMETOOLONG)
+        """Fetch the status of a node. Raise `Conflict` if it no longer exists, so that the kernel looks it up again."""
+        committed, asked_s = node.committed_version, time.monotonic()
+        status: FileStatus | None
         try:
-            return self._client.look(path), asked_s
+            status = self._client.lookup(node.path)
+        except (errors.Conflict, *ABSENT):
+            status = self._rebound_root() if node.id == k.ROOT else None
+        if status is None or status.inode != node.inode:
+            self._nodes.drop_listings(node)
+            raise errors.Conflict(f"{node.name!r} no longer exists")
+        if node.id == k.ROOT and status.link_count:
+            node.name = status.path
+        if version_of(status) < committed == node.committed_version:
+            node.committed_version = version_of(status)  # restored in place, before feature level 3
+        self._nodes.cache(node, status, asked_s)
+        return status
+
+    def _rebound_root(self) -> FileStatus | None:
+        """Continue with the directory at the mounted path, if the root was released or renumbered by an upgrade."""
+        try:
+            status = self._client.lookup(self._nodes.root.name)
         except ABSENT:
-            return None, asked_s
+            return None
+        if status.kind is not Kind.DIRECTORY:
+            return None
+        self._nodes.rebind_root(status)
+        return status
 
-    def _fetch(self, directory: Node, name: str) -> Listing | None:
-        """Fetch the entries of a directory from a name on; all of them, if the masters tell so many at once."""
-        if directory.is_large and directory.asked_run < LOOKUPS_IN_ORDER:
-            return None  # single questions are cheaper
-        after = before(name) if directory.is_large else ""
-        asked_s, changes = time.monotonic(), directory.changes
-        reply = self._client.page(directory.path(), after)
-        directory.is_large = reply.has_more or (directory.is_large and after != "")
-        listing = Listing(reply.entries, asked_s, after, reply.entries[-1].path if reply.has_more else "")
-        self._nodes.keep(directory, listing, changes)
-        return directory.listing
-
-    def told(self, node: Node) -> bytes:
-        """Return the body that tells a node's attributes."""
-        status, asked_s = self._known_status(node)
-        return k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
-
-    def _known_status(self, node: Node, *, is_fresh: bool = False) -> tuple[FileStatus, float]:
+    def _committed_status(self, node: Node, *, is_fresh: bool = False) -> tuple[FileStatus, float]:
         """Return the committed status of a node and when it was requested. `is_fresh` bypasses the cache."""
-        content = node.content
-        if content is not None and content.present() is not None:
+        content = self._contents.get(node)
+        if content is not None and node.has_attributes and content.is_dirty:
             return content.status, 0.0
-        known = None if is_fresh else self._nodes.known(node)
-        if known is not None and not isinstance(known[0], GrowingStatus):
-            return known
+        cached = None if is_fresh else self._nodes.cached(node)
+        if cached is not None and not isinstance(cached[0], GrowingStatus):
+            if content is not None and content.is_dirty:
+                content.update(cached[0])
+            return cached
         asked_s = time.monotonic()
-        return self.status(node) if content is None else self._open_status(node, content), asked_s
+        if content is None:
+            return self.status(node), asked_s
+        try:
+            status = self.status(node)
+        except errors.Conflict:  # what its reader has located can still be read
+            return content.status, asked_s
+        content.update(status)  # otherwise reads would stop at the old size
+        return status, asked_s
 
     def current(self, node: Node, *, is_fresh: bool = False) -> FileStatus:
         """Return the status of a node, including uncommitted changes. `is_fresh` bypasses the cache."""
-        present = node.content.present() if node.content is not None else None
-        return present or self._known_status(node, is_fresh=is_fresh)[0]
+        content = self._contents.get(node)
+        dirty = None if content is None else content.dirty_status()
+        return dirty or self._committed_status(node, is_fresh=is_fresh)[0]
 
     def xattrs(self, node: Node) -> dict[str, bytes]:
-        """Return the extended attributes of a node. A deleted file has none."""
-        if (node.content is not None and node.content.is_deleted) or self._nodes.is_current(node.bare_s):
+        """Return the extended attributes of a node."""
+        if self._nodes.is_current(node.no_xattrs_s):
             return {}
-        asked_s, path = time.monotonic(), node.path()
-        found = dict(self._client.xattrs(path))
-        if not found and asked_s > node.changed_s:
-            node.bare_s = asked_s
+        asked_s = time.monotonic()
+        found = dict(self._client.xattrs(node.path))
+        if not found and asked_s > max(node.changed_s, node.remote_change_s):
+            node.no_xattrs_s = asked_s
         return found
 
-    def _open_status(self, node: Node, content: Content) -> FileStatus:
-        """Ask for the status of an open file; one whose name somebody else took is as it was."""
-        try:
-            status = self.status(node)
-        except (errors.Conflict, *ABSENT):
-            return content.status
-        content.see(status)  # or reads would end where the file ended before
-        return status
-
-    def _space(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
-        total, free = self._client.space(self._nodes[header.node].path())
-        return (k.space(BLOCK_SIZE, total // BLOCK_SIZE, free // BLOCK_SIZE, FILES_MAX, FILES_MAX),)
-
-    # --- changing -------------------------------------------------------------------------------------------
-
-    def node(self, header: k.Header) -> Node:
-        """Return the node that a request is about, whose group and access control lists are known."""
+    def with_attributes(self, header: k.Header) -> Node:
+        """Return the node of a request, after making sure that its `acls` and `inherited_gid` are current."""
         node = self._nodes[header.node]
-        if node.kind is Kind.DIRECTORY:
-            self.directory(node.id)
-        if not node.is_told:
-            self.told(node)
+        if not node.has_attributes:
+            self.attributes_reply(node)
         return node
 
-    def new(self, header: k.Header, parent: Node, mode: int, umask: int) -> NewAttributes:
-        """Return what something new is made with: whose it is, and its mode without what the creator's mask takes, or
-        what the directory's default access control list does."""
-        group = header.gid if parent.group is None else parent.group
+    def _statfs(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
+        space = self._client.space(self._nodes[header.node].path)
+        blocks = space.size // BLOCK_SIZE, space.free_size // BLOCK_SIZE
+        return (k.space(BLOCK_SIZE, *blocks, space.inodes, space.free_inodes),)
+
+    # --- lookups --------------------------------------------------------------------------------------------
+
+    def _lookup(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, name = self._nodes[header.node], body[0]
+        while True:
+            known = parent.children.get(name)
+            status, asked_s = self.find(parent, name, is_fresh=self._is_retrying(header))
+            if parent.children.get(name) is known:
+                break  # otherwise a local change has overtaken the reply
+        if status is not None:
+            return (self.entry(parent, name, status, asked_s),)
+        self.end_retry(header)
+        return (k.entry(0, None, TRACKED_VALID_S if self._nodes.add_absent(parent, name, asked_s) else VALID_S),)
+
+    def find(self, parent: Node, name: str, *, is_fresh: bool = False) -> tuple[FileStatus | None, float]:
+        """Return the status of an entry, or None, and when it was requested. `is_fresh` bypasses the cache."""
+        check_length(name)
+        listing = None if is_fresh or name == paths.SNAPSHOTS else self._listing(parent, name)
+        if listing is not None and listing.covers(name):
+            if name not in listing.entries:
+                return None, listing.asked_s
+            status = listing.entries.get(name)
+            if status is not None and not self._nodes.is_outdated(status.inode, listing.asked_s):
+                return status, listing.asked_s
+        asked_s = time.monotonic()
+        try:
+            return self._client.lookup(parent.entry_path(name)), asked_s
+        except ABSENT:
+            return None, asked_s
+
+    def _listing(self, directory: Node, name: str) -> Listing | None:
+        """Return the cached listing for a lookup. Fetch one if the recent lookups suggest that more will follow."""
+        listing = self._nodes.listing(directory)
+        now_s, previous_s = time.monotonic(), directory.lookup_s
+        directory.lookup_run = directory.lookup_run + 1 if name > directory.lookup_name else 0
+        directory.lookup_s, directory.lookup_name = now_s, name
+        if (listing is not None and listing.covers(name)) or now_s - previous_s >= LOOKUPS_WITHIN_S:
+            return listing
+        if directory.is_large and directory.lookup_run < LOOKUPS_IN_ORDER:
+            return None  # single lookups are cheaper
+        after, changes = _predecessor(name) if directory.is_large else "", directory.changes
+        try:
+            reply = self._client.list_page(directory.path, after)
+        except ABSENT:  # a deleted directory
+            return None
+        directory.is_large = reply.has_more or (directory.is_large and after != "")
+        listing = Listing(reply.entries, now_s, after, reply.entries[-1].path if reply.has_more else "")
+        self._nodes.cache_listing(directory, listing, changes)
+        return directory.listing
+
+    def _read_link(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
+        return (self.status(self._nodes[header.node]).link,)
+
+    # --- opening through a stale dentry ---------------------------------------------------------------------
+
+    def require_named(self, caller: k.Header, node: Node, status: FileStatus) -> None:
+        """Raise `Conflict` if open(2) or truncate(2) may have reached a file through a name that it no longer has.
+
+        The change feed is asynchronous, so close-to-open consistency needs this check against a fresh `status`. On
+        ESTALE the kernel resolves the path again and retries once. The retry always passes: the name referred to its
+        file during the system call, or the path is a link in /proc.
+        """
+        if self.end_retry(caller):
+            node.validated = status.path
+        elif not self.is_still_named(node, status):
+            raise self.retry(caller, node)
+
+    def retry(self, caller: k.Header, node: Node) -> errors.Conflict:
+        """Return the error that makes the kernel retry a system call, with fresh lookups."""
+        now_s = time.monotonic()
+        for thread, since_s in tuple(self._retrying.items()):
+            if now_s - since_s > RETRY_WITHIN_S:
+                self._retrying.pop(thread, None)
+        self._retrying[caller.pid] = now_s
+        self._nodes.drop_listings(node)
+        return errors.Conflict(f"{node.name!r} was renamed, replaced or deleted by another client")
+
+    def _is_retrying(self, caller: k.Header) -> bool:
+        since_s = self._retrying.get(caller.pid)
+        return since_s is not None and time.monotonic() - since_s <= RETRY_WITHIN_S
+
+    def end_retry(self, caller: k.Header) -> bool:
+        """Return whether a request belongs to the retry of a system call, which ends with it."""
+        is_retrying = self._is_retrying(caller)
+        self._retrying.pop(caller.pid, None)
+        return is_retrying
+
+    def is_still_named(self, node: Node, status: FileStatus) -> bool:
+        """Return whether the cached names of a file are still valid.
+
+        `node.validated` saves the work next time: it is a path that a retry has accepted, or the link count and ctime
+        of a hard-linked file whose names were verified.
+        """
+        if node.is_in_snapshot or not status.link_count:
+            return node.is_in_snapshot
+        if status.link_count == 1 and not node.aliases:
+            return status.path in (node.validated, node.cached_path())
+        if node.validated == (status.link_count, status.ctime_us):
+            return True
+        is_valid = True
+        for parent, name in node.names()[-VERIFIED_NAMES_MAX:]:
+            found, _ = self.find(parent, name, is_fresh=True)
+            if found is None or found.inode != node.inode:
+                self._nodes.drop_name(parent, name, node)
+                self._expire(parent, name)
+                is_valid = False
+        node.validated = (status.link_count, status.ctime_us) if is_valid else ""
+        return is_valid
+
+    # --- creating -------------------------------------------------------------------------------------------
+
+    def new_attributes(self, header: k.Header, parent: Node, mode: int, umask: int) -> NewAttributes:
+        """Return the owner, mode and ACLs of a new entry. A default ACL of the directory overrides the umask."""
+        group = header.gid if parent.inherited_gid is None else parent.inherited_gid
         default = parent.acls.get(acl.DEFAULT)
         if default is None or stat.S_ISLNK(mode):
             return NewAttributes(mode=mode & ~umask, creator=(header.uid, group))
@@ -263,98 +314,123 @@ class Names:
         xattrs = (acl.ACCESS, access), *([(acl.DEFAULT, default)] if stat.S_ISDIR(mode) else [])
         return NewAttributes(mode=mode, creator=(header.uid, group), xattrs=xattrs)
 
-    def _make_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, (name, mode, umask) = self.node(header), body
-        check_length(name)
-        mode = stat.S_IFDIR | mode & PERMISSIONS | (0 if parent.group is None else stat.S_ISGID)
-        new, asked_s = self.new(header, parent, mode, umask), time.monotonic()
-        status = self._client.make_directory(paths.join(parent.path(), name), attributes=new)
-        return (self.made(parent, name, status, asked_s)[0],)
-
-    def _make_link(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, (name, target) = self.node(header), body
-        check_length(name)
-        new, link = self.new(header, parent, stat.S_IFLNK | 0o777, 0), target.encode("utf-8", "surrogateescape")
-        asked_s = time.monotonic()
-        status = self._client.make(paths.join(parent.path(), name), new, link)
-        return (self.made(parent, name, status, asked_s)[0],)
-
-    def _read_link(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
-        return (self.status(self._nodes[header.node]).link,)
-
-    def made(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> tuple[bytes, Node]:
-        """Return the body that names what was made here since `asked_s`, and its node."""
-        self._nodes.note(parent, name, status)
-        node = self._nodes.refer(parent, name, status)
-        node.verified_s = asked_s
-        node.bare_s = 0.0 if status.xattrs else asked_s
-        self._nodes.hear(node, status, asked_s)
+    def created(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> tuple[bytes, Node]:
+        """Return the reply and the node for an entry that this mount has created. An empty name means O_TMPFILE."""
+        if name:
+            self._nodes.entry_added(parent, name, status)
+        node = self._nodes.refer(parent, name, status) if name else self._nodes.add_unnamed(parent, status)
+        node.no_xattrs_s, node.has_attributes = 0.0 if status.xattrs else asked_s, asked_s >= node.remote_change_s
+        self._nodes.cache(node, status, asked_s)
         return k.entry(node.id, self.attributes(node, status), self._valid_s(status, asked_s, parent, node)), node
 
+    def _make_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, (name, mode, umask) = self.with_attributes(header), body
+        check_new_name(name)
+        mode = stat.S_IFDIR | mode & PERMISSIONS | (0 if parent.inherited_gid is None else stat.S_ISGID)
+        new, asked_s = self.new_attributes(header, parent, mode, umask), time.monotonic()
+        status = self._client.make_directory(parent.entry_path(name), attributes=new)
+        return (self.created(parent, name, status, asked_s)[0],)
+
+    def _make_symlink(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, (name, target) = self.with_attributes(header), body
+        check_new_name(name)
+        new, asked_s = self.new_attributes(header, parent, stat.S_IFLNK | 0o777, 0), time.monotonic()
+        status = self._client.create_entry(parent.entry_path(name), new, paths.encode_name(target))
+        return (self.created(parent, name, status, asked_s)[0],)
+
+    def _link(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        parent, node, name = self._nodes[header.node], self._nodes[body[0]], body[1]
+        check_new_name(name)
+        if node.is_in_snapshot:
+            raise os_error(errno.EROFS if parent.is_in_snapshot else errno.EXDEV)
+        self._commit(node)  # the new name publishes the content, above all that of an O_TMPFILE
+        asked_s = time.monotonic()
+        try:
+            status = self._client.add_link(node.path, parent.entry_path(name))
+        except errors.Unsupported:
+            raise os_error(errno.EPERM) from None  # the errno of link(2) for a file system without hard links
+        self._nodes.entry_added(parent, name, status)
+        self._changed(node, status, asked_s)
+        return (self.entry(parent, name, status, asked_s),)
+
+    def _commit(self, node: Node | None) -> None:
+        content = None if node is None else self._contents.get(node)
+        if content is not None and content.has_dirty_data:
+            content.commit()
+
+    def _changed(self, node: Node, status: FileStatus, asked_s: float) -> None:
+        self._nodes.cache_change(node, status, asked_s)
+        if (content := self._contents.get(node)) is not None and status.inode == node.inode:
+            content.update(status)
+
+    # --- removing and renaming ------------------------------------------------------------------------------
+
     def _unlink(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, name = self.directory(header.node), body[0]
-        path = paths.join(parent.path(), name)
-        child = self._nodes.child(parent, name)
-        content = child.content if child is not None else None
-        # Young files, as object files and locks, would fill the trash; but it keeps the bytes of open ones.
-        is_young = content is None and child is not None and child.is_young
-        with content.being_deleted() if content is not None else contextlib.nullcontext():
-            try:
-                self._client.unlink(path, 0 if child is None else child.inode, skip_trash=is_young)
-            except errors.Conflict:  # another file has the name; it is the right one only in the same directory
-                self._verify(parent)
-                self._client.unlink(path)
-        self._nodes.remove(parent, name, 0)
+        parent, name = self._nodes[header.node], body[0]
+        path, child = parent.entry_path(name), parent.children.get(name)
+        try:  # young files, such as object files and lock files, would fill the trash
+            self._client.unlink(path, young_inode=child.inode if child is not None and child.is_young else 0)
+        except errors.Conflict:  # another client has replaced the young file
+            self._client.unlink(path)
+        self._nodes.entry_removed(parent, name)
         return ()
 
     def _remove_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, name = self.directory(header.node), body[0]
-        self._client.remove_directory(paths.join(parent.path(), name))
-        self._nodes.remove(parent, name, 0)
+        parent, name = self._nodes[header.node], body[0]
+        self._client.remove_directory(parent.entry_path(name))
+        self._nodes.entry_removed(parent, name)
         return ()
 
     def _rename(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        parent, name = self.directory(header.node), body[0]
-        new_parent, new_name, flags = self.directory(body[1]), body[2], body[3]
-        if flags & ~NO_REPLACE:
-            raise refusal(errno.EINVAL)
-        check_length(new_name)
-        moved, replaced = self._nodes.child(parent, name), self._nodes.child(new_parent, new_name)
-        if moved is None and header.unique & k.REPEATED:  # an earlier server did all but answer
-            replaced = None
-        if replaced is not None and moved is not None and moved.content is not None and moved.content.has_bytes:
-            moved.content.commit()  # or nobody would have the old content nor the new one if this machine failed
-        source, target = paths.join(parent.path(), name), paths.join(new_parent.path(), new_name)
-        with ExitStack() as stack:
-            resting = sorted(self._nodes.open_below(moved), key=lambda node: node.id) if moved is not None else []
-            if replaced is not None and replaced.content is not None:
-                resting = sorted([*resting, replaced], key=lambda node: node.id)
-            for node in resting:  # in one order, or two renames would wait for each other
-                if node.content is not None:
-                    stack.enter_context(node.content.being_deleted() if node is replaced else node.content.resting())
-            asked_s = time.monotonic()
-            overwrite = not flags & NO_REPLACE
-            try:
-                status = self._client.move(source, target, 0 if moved is None else moved.inode, overwrite=overwrite)
-            except errors.Conflict:  # as in `_unlink`
-                self._verify(parent, new_parent)
-                status = self._client.move(source, target, overwrite=overwrite)
-            except errors.AlreadyExists:
-                if overwrite:  # the kernel has checked that both are directories
-                    raise refusal(errno.ENOTEMPTY) from None
-                raise
-            self._nodes.move(parent, name, new_parent, new_name, status)
-            if moved is not None:
-                self._nodes.hear(moved, status, asked_s, is_change=True)
+        parent, name = self._nodes[header.node], body[0]
+        new_parent, new_name, flags = self._nodes[body[1]], body[2], body[3]
+        if flags not in (0, RENAME_NOREPLACE, RENAME_EXCHANGE):
+            raise os_error(errno.EINVAL)
+        check_new_name(new_name)
+        if flags == RENAME_EXCHANGE:
+            self._exchange((parent, name), (new_parent, new_name))
+            return ()
+        if new_name in new_parent.children:  # a crash of this machine must not lose both the old and the new content
+            self._commit(parent.children.get(name))
+        asked_s = time.monotonic()
+        try:
+            status = self._client.rename(parent.entry_path(name), new_parent.entry_path(new_name), overwrite=not flags)
+        except errors.AlreadyExists:
+            if not flags:  # the kernel has checked that both are directories
+                raise os_error(errno.ENOTEMPTY) from None
+            raise
+        if (moved := self._nodes.entry_moved(parent, name, new_parent, new_name, status)) is None:
+            self._expire(new_parent, new_name)  # the kernel is about to move a stale dentry there
+        else:
+            self._changed(moved, status, asked_s)
         return ()
 
+    def _exchange(self, first: tuple[Node, str], second: tuple[Node, str]) -> None:
+        for parent, name in first, second:
+            self._commit(parent.children.get(name))
+        try:
+            status = self._client.swap(first[0].entry_path(first[1]), second[0].entry_path(second[1]))
+        except errors.Unsupported:
+            raise os_error(errno.EINVAL) from None  # the errno of renameat2(2) for an unsupported flag
+        self._nodes.entries_exchanged(first, second, status)
+        for parent, name in first, second:  # the reply does not confirm that both dentries were valid
+            self._expire(parent, name)
 
-def before(name: str) -> str:
-    """Return a text that sorts before a name, with little in between."""
+
+def _predecessor(name: str) -> str:
+    """Return a string that sorts shortly before a name."""
     last = ord(name[-1]) - 1
     return name[:-1] + chr(0xD7FF if 0xD800 <= last <= 0xDFFF else last)
 
 
 def check_length(name: str) -> None:
-    if len(name) * 4 > paths.NAME_SIZE_MAX and len(name.encode("utf-8", "surrogateescape")) > paths.NAME_SIZE_MAX:
-        raise refusal(errno.ENAMETOOLONG)
+    """Raise ENAMETOOLONG for a name of more than 255 bytes."""
+    if len(name) * 4 > paths.NAME_SIZE_MAX and len(paths.encode_name(name)) > paths.NAME_SIZE_MAX:
+        raise os_error(errno.ENAMETOOLONG)
+
+
+def check_new_name(name: str) -> None:
+    """Raise ENAMETOOLONG, or EPERM for the reserved name `.snapshot`."""
+    check_length(name)
+    if name == paths.SNAPSHOTS:
+        raise os_error(errno.EPERM)

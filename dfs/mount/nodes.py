@@ -1,7 +1,11 @@
-"""The files and directories that the kernel refers to: a number for each, its place in the tree, and what is known.
+"""The node table: the inodes that the kernel references, the names that it caches, and cached metadata.
 
-A node stays while the kernel has references to it, also when its name is gone. Calls to the cluster are made by path,
-which is that of the moment.
+There is one node per cluster inode, however many names it has. Requests address a node by `Node.path`, which never
+changes. Names are tracked only to invalidate the kernel's dentries, and for `dfs.mount.path_adapter`.
+
+Two kinds of nodes share their inode number with another file. A node in a snapshot is addressed by its path below the
+snapshot's directory. A *twin* is the second file with one inode number, which a restore can create before feature
+level 3; its path contains an alias that only the path adapter understands.
 """
 
 from __future__ import annotations
@@ -12,40 +16,36 @@ import threading
 import time
 import zlib
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from dfs import paths
 from dfs.errors import Conflict
-from dfs.mount.cluster import GrowingStatus, growing, is_growing
-from dfs.mount.notes import NodeNote, Notes
+from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
 from dfs.mount.protocol import ROOT
+from dfs.mount.status import NO_VERSION, GrowingStatus, growing, is_growing
 from dfs.net.parts import FileStatus, Kind
 
-if TYPE_CHECKING:
-    from dfs.mount.content import Content
+ANSWER_AGE_MAX_S: Final = 0.3  # how long a reply may be reused while the change feed is down
+LISTED_MAX: Final = 100_000  # entries in all cached listings, about 50 MiB
+ABSENT_MAX: Final = 1000  # long-lived negative dentries per directory
+CACHED_MAX: Final = 10_000  # nodes with a cached status, about 500 bytes each
+CHANGED_MAX: Final = 10_000  # recently changed inodes; beyond this, all earlier listings are discarded
+YOUNG_S: Final = 3600.0  # a file that this mount created so recently skips the trash
+ALIAS_BASE: Final = 1 << 62  # a twin's path has this plus its node ID in place of the inode
 
-ANSWER_AGE_MAX_S: Final = 0.3  # of what the masters said, when it answers another question
-LISTED_MAX: Final = 100_000  # entries of all listings that are kept: some 50 MiB
-ABSENT_MAX: Final = 1000  # names of a directory that the kernel keeps as absent for long
-KNOWN_MAX: Final = 10_000  # nodes whose last status is kept: some 500 bytes each
-YOUNG_S: Final = 3600.0
-
-
-Mark = tuple[int, int]  # version and size: what is appended to an open tail makes a file longer under one version
-NO_MARK: Final[Mark] = (0, 0)
-HERE: Final[Mark] = (-1, 0)  # of what waits in this mount, and nobody else knows
-
-
-def mark_of(status: FileStatus) -> Mark:
-    """Return what tells one content of a file from another; later ones are greater."""
-    return status.version, status.size
+# Shared by all nodes that need none of their own, and never modified:
+NO_ACLS: Final[dict[str, bytes]] = {}
+_NO_CHILDREN: Final[dict[str, Node]] = {}
+_NO_NAMES: Final[dict[str, int]] = {}
 
 
 class Listing:
-    """The entries of a directory behind the name `after`, up to the name `last` ("": all), as they were at `asked_s`;
-    None for one that has to be asked for."""
+    """The entries of a directory after the name `after`, up to `last` ("": to the end), requested at `asked_s`.
+
+    An entry is None if the name exists but its status cannot be cached.
+    """
 
     __slots__ = ("after", "asked_s", "entries", "last")
 
@@ -58,361 +58,523 @@ class Listing:
         self.last = last
 
     def covers(self, name: str) -> bool:
-        """Whether it tells of a name, be it that there is none."""
+        """Return whether the name is in the listed range, so that a missing entry means that it does not exist."""
         return self.after < name and (not self.last or name <= self.last)
 
 
-NO_ACLS: Final[dict[str, bytes]] = {}
-
-
 class Node:
-    """`name` is its name in `parent`; that of the root is the path that is mounted."""
+    """A file or directory that the kernel references.
+
+    `parent` and `name` are its most recent name, which may have been removed since; the root's `name` is the mounted
+    path. A name is current only while `parent.children` maps it to this node.
+    """
 
     __slots__ = (
         "absent",
         "acls",
-        "appended_us",
-        "asked_name",
-        "asked_run",
-        "asked_s",
+        "aliases",
+        "appended_ns",
         "atime_ns",
-        "bare_s",
-        "cached_mark",
+        "cached_version",
         "changed_s",
         "changes",
         "children",
-        "content",
-        "foreign_s",
-        "group",
+        "committed_version",
+        "copy_inode",
+        "created_s",
+        "has_attributes",
+        "has_pages",
         "id",
+        "inherited_gid",
         "inode",
-        "is_asked",
+        "is_in_snapshot",
         "is_large",
-        "is_paged",
-        "is_told",
+        "is_open",
+        "is_uncached",
+        "kernel_version",
         "kind",
         "last_status",
         "listed_s",
         "listing",
-        "made_s",
-        "mark",
-        "moved_s",
+        "lookup_name",
+        "lookup_run",
+        "lookup_s",
         "name",
-        "noted_at",
+        "no_xattrs_s",
+        "orphan",
         "parent",
-        "place",
+        "path",
         "references",
+        "remote_change_s",
         "salt",
         "seen",
-        "told_mark",
+        "slot",
         "touched_s",
-        "verified_s",
+        "validated",
     )
 
-    def __init__(self, number: int, parent: Node | None, name: str, status: FileStatus) -> None:
-        self.id = number
+    def __init__(self, node_id: int, parent: Node | None, name: str, kind: Kind, inode: int) -> None:
+        self.id = node_id  # the FUSE node ID
+        self.inode = inode
+        self.kind = kind
+        self.path = paths.at_inode(inode)  # for requests to the masters
+        self.is_in_snapshot = False  # also true for a `.snapshot` directory
+        self.salt = 0  # gives each snapshot its own st_ino values, or `cp` would refuse to copy a file back
+        self.references = 0  # the kernel's lookup count
+        self.slot: int | None = None  # of its record in the handover state
+        self.created_s: float | None = None  # if this mount created it
+        # Names
         self.parent = parent
         self.name = name
-        self.kind = status.kind
-        self.inode = status.inode  # the cluster's
-        self.references = 0
-        self.noted_at: int | None = None  # of what is noted of it
-        self.is_told = False  # whether group and ACLs are known: not after a change elsewhere, nor in a new server
-        self.group: int | None = None  # of what is made in it, where its mode says so
-        self.children: dict[str, Node] = {} if status.kind is Kind.DIRECTORY else NOTHING
-        self.content: Content | None = None  # while it is open
-        self.last_status: FileStatus | None = None  # when it was closed; enough for who only appends
-        self.mark = NO_MARK  # of what was committed here last: an answer about something older came too late
-        self.told_mark = NO_MARK  # of the attributes that the kernel has
-        self.cached_mark = NO_MARK  # of the pages that the kernel may have
-        self.is_asked = False  # whether the kernel asks for its attributes each time, and hears of no change
-        self.is_paged = False  # whether it may have any: somebody has opened the file for reading
-        self.acls: dict[str, bytes] = NO_ACLS  # extended attributes of the system, told with the status
-        self.atime_ns: int | None = None  # as a program has set it; the cluster keeps none
-        self.appended_us = 0  # when this mount last appended a record to the open tail
-        self.touched_s = -math.inf  # when it last updated the mtime on the masters for such a record
+        self.aliases: tuple[tuple[Node, str], ...] = ()  # other cached names, oldest first
+        self.validated: str | tuple[int, int] = ""  # see `Names.is_still_named`
+        # Attributes
+        self.has_attributes = False  # false after a remote change, an unlink or a handover
+        self.inherited_gid: int | None = None  # the group of new entries, in a setgid directory
+        self.acls = NO_ACLS  # the system.* extended attributes, which come with each status
+        self.no_xattrs_s = 0.0  # when it was last known to have no extended attributes
+        self.atime_ns: int | None = None  # as set by utimensat(2); the cluster does not store it
+        self.changed_s = 0.0  # when the last local change completed; a status requested earlier is stale
+        self.remote_change_s = 0.0  # when the change feed last reported it or one of its entries
+        self.is_uncached = False  # the kernel requests its attributes on each use, and gets no invalidations
+        # Regular files
+        self.is_open = False
+        self.last_status: FileStatus | None = None  # at the last close; sufficient to open it for appending
+        self.committed_version = NO_VERSION  # of the last local commit
+        self.kernel_version = NO_VERSION  # of the attributes that the kernel has
+        self.cached_version = NO_VERSION  # of the kernel's page cache
+        self.has_pages = False  # whether the page cache may hold any of its data
+        self.appended_ns = 0  # when this mount last appended a record to its open tail
+        self.touched_s = -math.inf  # when this mount last updated the mtime for such a record
+        # Directories
+        self.children = {} if kind is Kind.DIRECTORY else _NO_CHILDREN
+        self.absent = {} if kind is Kind.DIRECTORY else _NO_NAMES  # long-lived negative dentries, with their slots
         self.listing: Listing | None = None
-        self.changes = 0  # of its entries, made here: what was asked for before one is not current
-        self.changed_s = 0.0  # when the last change of its own status was done, likewise
-        self.foreign_s = 0.0  # when others changed it, or one of its entries, as far as was heard
-        self.moved_s = 0.0  # when another client may last have renamed or replaced it
-        self.verified_s = 0.0  # when its path was last known to lead to it
-        self.absent = {} if status.kind is Kind.DIRECTORY else NO_NAMES  # that the kernel keeps as such: where noted
-        self.listed_s = 0.0  # when the kernel began to keep its names
-        self.bare_s = 0.0  # when it was known to have no extended attributes
-        self.place = ""  # where others have moved it while it was open; it has no parent then
-        self.seen: tuple[str, tuple[int, ...]] | None = None  # what `trace` was when another file came to its place
-        self.made_s: float | None = None  # when it was made, if that was here
-        self.asked_s = 0.0  # when a name in this directory was last asked for,
-        self.asked_name = ""  # which one,
-        self.asked_run = 0  # and how many before it were in order
-        self.is_large = False  # more entries than the masters tell at once
-        self.salt = 0  # makes the same inode another one in each snapshot: `cp` takes equal numbers for the same file
-        if parent is not None:
-            in_snapshots = parent.name == paths.SNAPSHOTS
-            self.salt = (zlib.crc32(parent.path().encode() + name.encode()) | 1) << 32 if in_snapshots else parent.salt
+        self.changes = 0  # counts changes of its entries; a listing requested before one is stale
+        self.listed_s = 0.0  # when the kernel began to cache its entries
+        self.is_large = False  # it has more than one page of entries
+        self.lookup_s = 0.0  # the time of the last lookup in it,
+        self.lookup_name = ""  # its name,
+        self.lookup_run = 0  # and how many lookups before it were in ascending order
+        # For the path adapter
+        self.seen: tuple[str, tuple[int, ...]] | None = None  # its path and inodes, if they differ from its names
+        self.copy_inode = 0  # of the hidden copy that holds the content of a deleted open file
+        self.orphan: Orphan | None = None
 
-    def path(self) -> str:
-        """Return the present path; raise `Conflict` when it has none any more."""
-        names: list[str] = []
-        node = self
-        while node.parent is not None:
-            names.append(node.name)
-            node = node.parent
-        if node.place:
-            return "/".join([node.place, *reversed(names)])
-        if node.id != ROOT:
-            raise Conflict(f"{'/'.join(reversed(names)) or node.name!r} was deleted")
-        root = "" if node.name == paths.ROOT else node.name
-        return f"{root}/{'/'.join(reversed(names))}" if names else node.name
+    def names(self) -> list[tuple[Node, str]]:
+        """Return the names under which the kernel may have cached this node, oldest first."""
+        known = self.aliases if self.parent is None else (*self.aliases, (self.parent, self.name))
+        return [(parent, name) for parent, name in known if parent.children.get(name) is self]
 
-    def trace(self) -> tuple[str, tuple[int, ...]]:
-        """Return where it was seen last, and its inode with those of the directories above, the innermost first."""
-        names: list[str] = []
-        inodes: list[int] = []
+    def lineage(self) -> Iterator[Node]:
+        """Yield this node and its last known ancestors. The depth is bounded, because stale names can form a cycle."""
         node: Node | None = self
-        while node is not None:
-            if node.seen is not None:
-                path, above = node.seen
-                return "/".join([path, *reversed(names)]), (*inodes, *above)
+        for _ in range(paths.PATH_DEPTH_MAX + 1):
+            if node is None:
+                return
+            yield node
+            node = node.parent
+
+    def cached_path(self) -> str:
+        """Return the cluster path according to the last known names, or "" if they do not lead to the root."""
+        names: list[str] = []
+        for node in self.lineage():
+            if node.id == ROOT:
+                return paths.join(node.name, "/".join(reversed(names))) if names else node.name
             names.append(node.name)
-            inodes.append(node.inode)
-            node = node.parent
-        return self.path(), tuple(inodes)
+        return ""
 
-    @property
-    def may_have_moved(self) -> bool:
-        """Whether this node or a directory above it may have been renamed or replaced since its path was verified."""
-        node: Node | None = self
-        while node is not None and node.moved_s <= self.verified_s:
-            node = node.parent
-        return node is not None and self.id != ROOT
-
-    def is_below(self, directory: Node) -> bool:
-        node = self.parent
-        while node is not None and node is not directory:
-            node = node.parent
-        return node is not None
+    def entry_path(self, name: str) -> str:
+        """Return the request path of an entry of this directory."""
+        return f"{self.path}/{name}"
 
     def shown_inode(self, inode: int) -> int:
+        """Return the st_ino of this node or of one of its entries."""
         return (inode ^ self.salt) & 0xFFFF_FFFF_FFFF_FFFF
 
     @property
     def is_young(self) -> bool:
-        """Whether the file was made here within `YOUNG_S`."""
-        return self.made_s is not None and time.monotonic() - self.made_s <= YOUNG_S
-
-
-NOTHING: Final[dict[str, Node]] = {}  # what is in a file
-NO_NAMES: Final[dict[str, int]] = {}
+        """Whether this mount created the file within `YOUNG_S`."""
+        return self.created_s is not None and time.monotonic() - self.created_s <= YOUNG_S
 
 
 class Nodes:
-    """Thread-safe."""
+    """The node table. Thread-safe. Times are those of `time.monotonic`."""
 
-    def __init__(self, root: FileStatus, notes: Notes | None = None) -> None:
-        """`notes` may have nodes of an earlier server."""
-        self.root = Node(ROOT, None, root.path, root)
-        self._notes = notes or Notes()
+    def __init__(self, root: FileStatus, handover: HandoverState | None = None) -> None:
+        """Restore the nodes of the previous daemon from `handover`, if there are any."""
+        self.root = Node(ROOT, None, root.path, root.kind, root.inode)
+        self.unlinked: set[Node] = set()  # removed by this mount and still referenced, as by an O_PATH descriptor
+        self.relocated: set[Node] = set()  # those with `seen` or `orphan`
+        self._handover = handover or HandoverState()
         self._lock = threading.Lock()
         self._nodes = {ROOT: self.root}
-        self._open: dict[int, Node] = {}  # by inode: files that are open
-        self._known: dict[int, tuple[FileStatus, float]] = {}  # by node: its status, and when that was asked for
-        self._listed: dict[int, int] = {}  # by directory: how many entries are kept of it, the oldest first
+        self._by_inode = {root.inode: self.root}
+        self._twins: dict[int, list[Node]] = {}  # by inode
+        self._cached: dict[int, tuple[FileStatus, float]] = {}  # by node ID: a status, and when it was requested
+        self._listed: dict[int, int] = {}  # by node ID, oldest first: the size of each cached listing
         self._listed_count = 0
-        self._followed_s = math.inf  # since when all changes that others make are heard of
-        self._take_over()
-        self._numbers = itertools.count(ROOT + self._notes.records.mark())  # no earlier server has given these
+        self._changed_s: dict[int, float] = {}  # by inode; a listed status that was requested earlier is stale
+        self._changed_floor_s = 0.0  # the same for all other inodes
+        self._tracked_s = math.inf  # since when the change feed has had no gap
+        self._restore()
+        self._ids = itertools.count(ROOT + self._handover.records.mark())  # above those of all earlier daemons
 
-    def _take_over(self) -> None:
-        """Make the nodes that are noted."""
-        found = list(self._notes.nodes())
+    def _restore(self) -> None:
+        found = list(self._handover.nodes())
         for record, note in found:
-            status = FileStatus(note.name, note.kind, 0, 0, 0, note.inode, 0, 0, 0)
-            node = self._nodes[record.key] = Node(record.key, None, note.name, status)
-            node.noted_at, node.references, node.salt = record.place, record.extra, note.salt
-            node.place, node.seen, node.is_paged = note.place, note.seen, True
+            node = self._nodes[record.key] = Node(record.key, None, note.name, note.kind, note.inode)
+            node.slot, node.references, node.salt, node.has_pages = record.place, record.extra, note.salt, True
+            node.seen = note.seen or ((note.place, (note.inode,)) if note.place else None)
+            node.copy_inode, node.orphan = note.copy_inode, note.orphan
+            node.is_in_snapshot = bool(note.salt) or note.name == paths.SNAPSHOTS
+        for record, note in found:  # oldest first, so the latest claim to a name wins
+            node = self._nodes[record.key]
+            for parent_id, name in (*note.aliases, (note.parent, note.name)):
+                if (parent := self._nodes.get(parent_id)) is not None and parent.kind is Kind.DIRECTORY:
+                    self._link(parent, name, node)
+            if node.seen is not None or node.orphan is not None:
+                self.relocated.add(node)
+        for record, note in sorted(found, key=lambda item: (bool(item[1].path), not item[1].parent)):
+            if not (node := self._nodes[record.key]).is_in_snapshot:
+                self._index(node, is_twin=bool(note.path))
         for record, note in found:
-            node, parent = self._nodes[record.key], self._nodes.get(note.parent)
-            if parent is not None:
-                node.parent = parent
-                parent.children[node.name] = node
-        for record, name in self._notes.absent():
+            if (node := self._nodes[record.key]).is_in_snapshot:
+                node.path = note.path or self._snapshot_path(node)
+        for record, name in self._handover.absent():
             if (directory := self._nodes.get(record.key)) is None:
-                self._notes.records.drop([record.place])
+                self._handover.records.drop([record.place])
             else:
                 directory.absent[name] = record.place
 
+    @staticmethod
+    def _snapshot_path(node: Node) -> str:
+        """Derive the path of a node in a snapshot. If its names are lost, return one that does not exist."""
+        names: list[str] = []
+        for above in node.lineage():
+            if not above.is_in_snapshot:
+                return "/".join((above.path, *reversed(names)))
+            names.append(above.name)
+        return paths.at_inode(ALIAS_BASE)
+
+    def _index(self, node: Node, *, is_twin: bool = False) -> None:
+        if is_twin or self._by_inode.setdefault(node.inode, node) is not node:
+            node.path = paths.at_inode(ALIAS_BASE + node.id)
+            self._twins.setdefault(node.inode, []).append(node)
+
+    def _unindex(self, node: Node) -> None:
+        if self._by_inode.get(node.inode) is node:
+            del self._by_inode[node.inode]
+        elif node in (twins := self._twins.get(node.inode, [])):
+            twins.remove(node)
+            if not twins:
+                del self._twins[node.inode]
+
     def _save(self, node: Node) -> None:
-        """Note what a node is by now; the lock is held."""
+        """Write a node to the handover state. The caller holds the lock."""
         if node.id != ROOT and self._nodes.get(node.id) is node:
             parent = 0 if node.parent is None else node.parent.id
-            note = NodeNote(parent, node.name, node.kind, node.inode, node.salt, node.place, node.seen)
-            node.noted_at = self._notes.note_node(node.id, node.references, note, node.noted_at)
+            aliases = tuple([(directory.id, name) for directory, name in node.aliases]) if node.aliases else ()
+            path = "" if self._by_inode.get(node.inode) is node else node.path
+            identity = parent, node.name, node.kind, node.inode, node.salt
+            note = NodeNote(*identity, "", node.seen, aliases, path, node.copy_inode, node.orphan)
+            node.slot = self._handover.save_node(node.id, node.references, note, node.slot)
 
-    def __getitem__(self, number: int) -> Node:
-        node = self._nodes.get(number)
+    # --- finding nodes --------------------------------------------------------------------------------------
+
+    def __getitem__(self, node_id: int) -> Node:
+        node = self._nodes.get(node_id)
         if node is None:
-            raise Conflict(f"the kernel asks for node {number}, which it has given up")
+            raise Conflict(f"the kernel has forgotten node {node_id}")
         return node
 
-    def get(self, number: int) -> Node | None:
-        return self._nodes.get(number)
+    def get(self, node_id: int) -> Node | None:
+        return self._nodes.get(node_id)
 
     def __len__(self) -> int:
         return len(self._nodes)
 
-    def refer(self, parent: Node, name: str, status: FileStatus, moved: Node | None = None) -> Node:
-        """Return the node of an entry, with one more reference of the kernel. `moved`: of a file that is open here and
-        that others have moved to this place."""
+    def by_number(self, number: int) -> Node | None:
+        """Return the node for the inode or alias in a request path."""
+        return self._nodes.get(number - ALIAS_BASE) if number >= ALIAS_BASE else self._by_inode.get(number)
+
+    def with_inode(self, inode: int) -> list[Node]:
+        """Return the node of an inode, and its twins."""
+        node = self._by_inode.get(inode)
+        return [*([] if node is None else [node]), *self._twins.get(inode, ())]
+
+    @property
+    def is_regular(self) -> bool:
+        """Whether the masters understand the path of every node at feature level 3."""
+        return not self._twins and not self.relocated
+
+    def is_uncached(self, node_id: int) -> bool:
+        """Return whether the attributes of a node need no invalidation."""
+        node = self._nodes.get(node_id)
+        return node is not None and node.is_uncached
+
+    # --- references -----------------------------------------------------------------------------------------
+
+    def refer(self, parent: Node, name: str, status: FileStatus, *, is_unique: bool = True) -> Node:
+        """Return the node of an entry, and count one more reference by the kernel.
+
+        Unless `is_unique`, a node with the same inode under another name is a different file.
+        """
         with self._lock:
             node = parent.children.get(name)
             if node is None or node.inode != status.inode or node.kind is not status.kind:
-                if node is not None:  # another file has come to its place
-                    node.seen = node.trace()
-                    node.parent = None
-                    self._save(node)
-                self._exists(parent, name)
-                if moved is None or not self._take(parent, name, moved):
-                    moved = Node(next(self._numbers), parent, name, status)
-                node = moved
-                parent.children[name] = node
-                self._nodes[node.id] = node
-            node.references += 1
-            if node.noted_at is None:
+                is_in_snapshot = parent.is_in_snapshot or name == paths.SNAPSHOTS
+                node = self._by_inode.get(status.inode) if is_unique and not is_in_snapshot else None
+                if node is None or node.copy_inode or node.orphan is not None:
+                    node = self._add(parent, name, status, is_in_snapshot=is_in_snapshot)
+                self._link(parent, name, node)
+                self._clear_seen(node)
+                node.references += 1
                 self._save(node)
             else:
-                self._notes.records.set_extra(node.noted_at, node.references)
+                node.references += 1
+                if node.slot is not None:
+                    self._handover.records.set_extra(node.slot, node.references)
             return node
 
-    def opened(self, inode: int) -> Node | None:
-        """Return the node of a file that is open here, be it under another name."""
-        return self._open.get(inode)
-
-    def _take(self, parent: Node, name: str, node: Node) -> bool:
-        """Let the node of an open file that others have moved be that of its new place: a second one would not see what
-        is written through the first. Return False when it is not open any more. The lock is held."""
-        if node.content is None or node.content.is_deleted:
-            return False
-        if node.parent is not None and node.parent.children.get(node.name) is node:
-            del node.parent.children[node.name]
-        node.parent, node.name, node.place, node.seen = parent, name, "", None
-        node.content.name_changes += 1
-        self._save(node)
-        return True
-
-    def use(self, node: Node, content: Content | None) -> None:
-        """Note the content of a file that is opened, None when it is closed."""
+    def add_unnamed(self, directory: Node, status: FileStatus) -> Node:
+        """Return a new node, with one reference, for a file that was created without a name."""
         with self._lock:
-            node.content = content
-            if content is not None and not node.salt:
-                self._open[node.inode] = node
-            elif self._open.get(node.inode) is node:
-                del self._open[node.inode]
-            node.is_asked &= content is not None
+            node = self._add(directory, "", status, is_in_snapshot=False)
+            node.references = 1
+            self.unlinked.add(node)
+            self._save(node)
+            return node
 
-    def is_asked(self, number: int) -> bool:
-        """Whether the kernel needs no notice about the attributes of a node."""
-        node = self._nodes.get(number)
-        return node is not None and node.is_asked
+    def _add(self, parent: Node, name: str, status: FileStatus, *, is_in_snapshot: bool) -> Node:
+        node = Node(next(self._ids), parent, name, status.kind, status.inode)
+        node.remote_change_s = self._changed_s.get(status.inode, self._changed_floor_s)
+        self._nodes[node.id] = node
+        if is_in_snapshot:
+            node.is_in_snapshot, node.path = True, parent.entry_path(name)
+            is_top = parent.name == paths.SNAPSHOTS
+            node.salt = (zlib.crc32(node.path.encode()) | 1) << 32 if is_top else parent.salt
+        else:
+            self._index(node)
+        return node
+
+    def _link(self, parent: Node, name: str, node: Node) -> None:
+        """Make a name the most recent one of a node. The caller holds the lock."""
+        if node.id == ROOT:
+            return
+        if node.parent is not parent or node.name != name:
+            others = [known for known in node.names() if known != (parent, name)]
+            if node.kind is Kind.DIRECTORY:  # the kernel moves the dentry of a directory
+                for directory, former in others:
+                    del directory.children[former]
+                others = []
+            node.aliases, node.parent, node.name = tuple(others), parent, name
+        if not node.copy_inode:
+            parent.children[name] = node
+        self._clear_absent(parent, name)
+        self.unlinked.discard(node)
 
     def hold(self, node: Node) -> None:
-        """Keep a node though the kernel may drop all its references, until `forget` is told of one more."""
+        """Add a reference of the daemon's own; `forget` drops it."""
         with self._lock:
             node.references += 1
 
-    def forget(self, number: int, count: int) -> None:
-        """Drop references; a node without any goes."""
+    def forget(self, node_id: int, count: int) -> None:
+        """Drop references, and remove the node with the last one."""
         with self._lock:
-            node = self._nodes.get(number)
-            if node is None or number == ROOT:
+            node = self._nodes.get(node_id)
+            if node is None or node_id == ROOT:
                 return
             node.references -= count
-            if node.noted_at is not None and node.references > 0:
-                self._notes.records.set_extra(node.noted_at, node.references)
-            if node.references <= 0:
-                del self._nodes[number]
-                if node.noted_at is not None:
-                    self._notes.records.drop([node.noted_at])
-                    node.noted_at = None  # the kernel may ask for it again while it is being closed
-                self._notes.records.drop(node.absent.values())
-                node.absent = {}  # who is killed while it looks for one of them may still be answered
-                self._known.pop(number, None)
-                if node.parent is not None and node.parent.children.get(node.name) is node:
-                    del node.parent.children[node.name]
+            if node.references > 0:
+                if node.slot is not None:
+                    self._handover.records.set_extra(node.slot, node.references)
+                return
+            del self._nodes[node_id]
+            self._unindex(node)
+            self._handover.records.drop([*([] if node.slot is None else [node.slot]), *node.absent.values()])
+            node.slot, node.absent = None, {}  # a lookup by a killed process may still be running
+            self._cached.pop(node_id, None)
+            self.unlinked.discard(node)
+            self.relocated.discard(node)
+            for parent, name in node.names():
+                del parent.children[name]
 
-    def place(self, node: Node, path: str) -> None:
-        """Note where a file is that others have moved."""
+    def rebind_root(self, status: FileStatus) -> None:
+        """Continue with the directory that is at the mounted path, after the root's inode has ceased to exist."""
         with self._lock:
-            if node.parent is not None and node.parent.children.get(node.name) is node:
-                del node.parent.children[node.name]
-            node.parent, node.place, node.seen = None, path, None
-            self._known.pop(node.id, None)
+            root = self.root
+            self._unindex(root)
+            root.inode, root.path, root.listing = status.inode, paths.at_inode(status.inode), None
+            self._index(root)
+
+    # --- for the path adapter -------------------------------------------------------------------------------
+
+    def relocate(self, node: Node, path: str, copy_inode: int = 0) -> None:
+        """Record where another client has moved a node, or where its hidden copy is."""
+        with self._lock:
+            if copy_inode:
+                node.copy_inode, node.orphan = copy_inode, None
+                for parent, name in node.names():
+                    del parent.children[name]
+            if path == node.cached_path():
+                self._clear_seen(node)
+            else:
+                node.seen = path, (node.copy_inode or node.inode,)
+                self.relocated.add(node)
             self._save(node)
 
-    def child(self, parent: Node, name: str) -> Node | None:
-        """Return the node of an entry, if the kernel knows it."""
-        return parent.children.get(name)
+    def _clear_seen(self, node: Node) -> None:
+        if node.seen is not None and not node.copy_inode:
+            node.seen = None
+            self.relocated.discard(node)
 
-    def remove(self, parent: Node, name: str, changed_us: int) -> None:
-        """Note that an entry is gone since `changed_us`, by the masters' clock; 0: nobody said when."""
+    def set_orphan(self, node: Node, orphan: Orphan) -> None:
+        """Record that a deleted open file of an earlier release still needs its hidden copy."""
         with self._lock:
-            self._note_entry(parent, changed_us)
-            node = parent.children.pop(name, None)
-            if node is not None:
-                node.parent = None
-                self._save(node)
-            if parent.listing is not None:
-                parent.listing.entries.pop(name, None)
+            node.orphan = orphan
+            self.relocated.add(node)
+            self._save(node)
 
-    def move(self, parent: Node, name: str, new_parent: Node, new_name: str, status: FileStatus) -> None:
-        """Note that an entry has another place; what was there is gone. Again is harmless."""
-        there = new_parent.children.get(new_name)
-        if there is None or there.inode != status.inode:
-            self.remove(new_parent, new_name, status.ctime_us)
+    # --- local changes --------------------------------------------------------------------------------------
+
+    def entry_added(self, parent: Node, name: str, status: FileStatus) -> None:
+        """Update the caches for an entry that this mount has created."""
         with self._lock:
-            self._note_entry(parent, status.ctime_us)
-            node = parent.children.pop(name, None)
-            if node is not None:
-                node.parent, node.name = new_parent, new_name
-                new_parent.children[new_name] = node
-                self._save(node)
-            if parent.listing is not None:
-                parent.listing.entries.pop(name, None)
-        self.note(new_parent, new_name, status)
+            self._add_entry(parent, name, status)
 
-    def note(self, parent: Node, name: str, status: FileStatus, *, is_new: bool = True) -> None:
-        """Note what an entry is since a change that was made here; one that `is_new` has changed its directory, too."""
+    def entry_removed(self, parent: Node, name: str) -> None:
+        """Update the caches for an entry that this mount has removed."""
         with self._lock:
-            if is_new:
-                self._note_entry(parent, status.ctime_us)
-            else:
-                parent.changes += 1
-            if parent.listing is not None:
-                parent.listing.entries[name] = status
+            self._unlinked(self._remove_entry(parent, name, 0))
 
-    def _note_entry(self, directory: Node, changed_us: int) -> None:
-        """Note that entries of a directory came or went, which shows in its times; the lock is held."""
+    def entry_moved(self, parent: Node, name: str, new_parent: Node, new_name: str, status: FileStatus) -> Node | None:
+        """Update the caches for a rename by this mount. Idempotent.
+
+        Return the renamed node, or None if the kernel had cached a different file under the old name.
+        """
+        with self._lock:
+            source = self._remove_entry(parent, name, status.ctime_us)
+            target = self._remove_entry(new_parent, new_name, status.ctime_us)
+            moved = next((node for node in (source, target) if node is not None and node.inode == status.inode), None)
+            self._add_entry(new_parent, new_name, status)
+            if moved is not None:
+                self._link(new_parent, new_name, moved)
+                self._clear_seen(moved)
+                self._save(moved)
+            if target is not moved:
+                self._unlinked(target)
+            return moved if source in (None, moved) else None
+
+    def entries_exchanged(self, first: tuple[Node, str], second: tuple[Node, str], status: FileStatus) -> None:
+        """Update the caches for an exchange by this mount; `status` is what `second` names now. Idempotent."""
+        with self._lock:
+            one, other = (self._remove_entry(*entry, status.ctime_us) for entry in (first, second))
+            if other is not None and other.inode == status.inode:
+                one, other = other, one
+            for (parent, name), node in ((second, one), (first, other)):
+                if parent.listing is not None:
+                    parent.listing.entries[name] = None
+                if node is not None:
+                    self._link(parent, name, node)
+                    self._outdate(node)
+                    self._save(node)
+
+    def _add_entry(self, parent: Node, name: str, status: FileStatus) -> None:
+        self._entries_changed(parent, status.ctime_us)
+        if parent.listing is not None:
+            parent.listing.entries[name] = status
+
+    def _remove_entry(self, parent: Node, name: str, changed_us: int) -> Node | None:
+        self._entries_changed(parent, changed_us)
+        if parent.listing is not None:
+            parent.listing.entries.pop(name, None)
+        return parent.children.pop(name, None)
+
+    def _unlinked(self, node: Node | None) -> None:
+        if node is not None:
+            self._outdate(node)
+            if not node.names():
+                self.unlinked.add(node)
+
+    def _outdate(self, node: Node) -> None:
+        """Discard the cached status of a node after a local change whose reply had none."""
+        node.changed_s, node.has_attributes, node.last_status = time.monotonic(), False, None
+        self._cached.pop(node.id, None)
+        self._mark_changed(node.inode)
+
+    def _entries_changed(self, directory: Node, changed_us: int) -> None:
+        """Advance the times of a directory to `changed_us`, by the masters' clock; 0 if that is unknown."""
         directory.changes += 1
         directory.changed_s = time.monotonic()
-        known = self._known.pop(directory.id, None)
-        if known is not None and changed_us:
-            status, asked_s = known
+        cached = self._cached.pop(directory.id, None)
+        if cached is not None and changed_us:
+            status, asked_s = cached
             if changed_us > status.ctime_us:
-                status = replace(status, mtime_us=changed_us, ctime_us=changed_us)
-            self._known[directory.id] = status, asked_s
-        self._outdate(directory)
+                status = replace(status, mtime_us=changed_us, mtime_rest_ns=0, ctime_us=changed_us)
+            self._cached[directory.id] = status, asked_s
+        self._mark_changed(directory.inode)
 
-    @staticmethod
-    def _outdate(directory: Node) -> None:
-        """Let what was listed of a directory itself, with the times of before, be asked for again."""
-        if (above := directory.parent) is not None:
-            above.changes += 1
-            if above.listing is not None and directory.name in above.listing.entries:
-                above.listing.entries[directory.name] = None
+    def _mark_changed(self, inode: int) -> None:
+        """Invalidate the status of an inode in all listings. The caller holds the lock."""
+        if len(self._changed_s) >= CHANGED_MAX:
+            self._changed_floor_s, self._changed_s = time.monotonic(), {}
+        self._changed_s[inode] = time.monotonic()
 
-    def keep(self, directory: Node, listing: Listing, changes: int) -> None:
-        """Keep all entries of a directory, asked for after so many `changes`, unless there was another one since."""
+    def is_outdated(self, inode: int, asked_s: float) -> bool:
+        """Return whether an inode may have changed since a listing with its status was requested."""
+        return asked_s < self._changed_s.get(inode, self._changed_floor_s)
+
+    # --- cached statuses and listings -----------------------------------------------------------------------
+
+    def cached(self, node: Node) -> tuple[FileStatus, float] | None:
+        """Return the cached status of a node and when it was requested, if it is still valid."""
+        cached = self._cached.get(node.id)
+        return cached if cached is not None and (cached[1] >= self._tracked_s or self.is_current(cached[1])) else None
+
+    def cache(self, node: Node, status: FileStatus, asked_s: float) -> None:
+        """Cache a status that was requested at `asked_s`, unless the node has changed since."""
+        with self._lock:
+            cached = self._cached.get(node.id)
+            if asked_s >= max(node.remote_change_s, node.changed_s, 0.0 if cached is None else cached[1]):
+                self._store(node, status, asked_s)
+
+    def cache_change(self, node: Node, status: FileStatus, asked_s: float) -> None:
+        """Cache the result of a local change that began at `asked_s`, and invalidate all earlier requests."""
+        with self._lock:
+            cached, node.changed_s = self._cached.get(node.id), time.monotonic()
+            is_latest = asked_s >= node.remote_change_s and (cached is None or status.ctime_us >= cached[0].ctime_us)
+            if is_latest:
+                self._store(node, status, node.changed_s if asked_s >= self._tracked_s else asked_s)
+            elif asked_s < node.remote_change_s:
+                self._cached.pop(node.id, None)
+            parent = node.parent
+            entries = {} if parent is None or parent.listing is None else parent.listing.entries
+            listed = entries.get(node.name)
+            if parent is not None and is_latest and listed and listed.inode == node.inode and status.link_count == 1:
+                entries[node.name] = status
+                parent.changes += 1
+            else:
+                self._mark_changed(node.inode)
+
+    def _store(self, node: Node, status: FileStatus, asked_s: float) -> None:
+        cached = self._cached.pop(node.id, None)
+        if cached is not None and isinstance(cached[0], GrowingStatus) and cached[0].version == status.version:
+            status = growing(status)  # the tail stays open until the version changes
+        self._cached[node.id] = status, asked_s
+        if len(self._cached) > CACHED_MAX:
+            del self._cached[next(iter(self._cached))]
+
+    def listing(self, directory: Node) -> Listing | None:
+        """Return the cached listing of a directory, if it is still valid."""
+        listing = directory.listing
+        if listing is None or self.is_current(listing.asked_s):
+            return listing
+        directory.listing = None
+        return None
+
+    def cache_listing(self, directory: Node, listing: Listing, changes: int) -> None:
+        """Cache a listing, unless `directory.changes` has advanced from `changes` since it was requested."""
         with self._lock:
             if directory.changes != changes:
                 return
@@ -425,137 +587,87 @@ class Nodes:
                 if oldest in self._nodes:
                     self._nodes[oldest].listing = None
 
-    def doubt(self, node: Node) -> None:
-        """Hear that a node is not at its place any more: what was listed there is to be asked for again."""
+    def drop_listings(self, node: Node) -> None:
+        """Discard the cached listings that name a node, which may no longer be there."""
         with self._lock:
-            if node.parent is not None:
-                node.parent.changes += 1
-                node.parent.listing = None
-                node.parent.moved_s = time.monotonic()
+            for parent, _ in node.names():
+                parent.changes += 1
+                parent.listing = None
 
-    def listing(self, directory: Node) -> Listing | None:
-        """Return the entries of a directory that are known, if that is not long ago."""
-        listing = directory.listing
-        if listing is None or self.is_current(listing.asked_s):
-            return listing
-        directory.listing = None
-        return None
+    # --- remote changes -------------------------------------------------------------------------------------
 
     def is_current(self, asked_s: float) -> bool:
-        """Whether an answer of that time may still answer others, if nothing else was heard of since."""
-        return asked_s >= self._followed_s or time.monotonic() - asked_s <= ANSWER_AGE_MAX_S
+        """Return whether a reply that was requested at `asked_s` may be reused, unless it was invalidated."""
+        return asked_s >= self._tracked_s or time.monotonic() - asked_s <= ANSWER_AGE_MAX_S
 
-    def is_followed(self, asked_s: float, *nodes: Node) -> bool:
-        """Whether an answer of that time about nodes is right until something else is heard."""
-        if asked_s < self._followed_s:
+    def is_tracked(self, asked_s: float, *nodes: Node) -> bool:
+        """Return whether a reply about these nodes is valid until the change feed reports one of them."""
+        if asked_s < self._tracked_s:
             return False
-        for node in nodes:  # noqa: SIM110 - it is asked with each request, and `all` takes longer
-            if asked_s < node.foreign_s:
+        for node in nodes:  # noqa: SIM110 - a hot path, and `all` is slower
+            if asked_s < node.remote_change_s:
                 return False
         return True
 
-    def follow(self, since_s: float) -> list[Node]:
-        """Note since when all changes are heard of (`inf`: they are not); return the nodes that may have others."""
+    def track(self, since_s: float) -> list[Node]:
+        """Record since when the change feed has had no gap (`inf` while it is down); return all nodes."""
         with self._lock:
-            self._followed_s = since_s
-            self.root.moved_s = time.monotonic()  # renames may have been missed
+            self._tracked_s = since_s
+            for node in self._nodes.values():
+                node.last_status = None
             return list(self._nodes.values())
 
-    def keeps_absent(self, directory: Node, name: str, asked_s: float) -> bool:
-        """Whether the kernel may keep for long that there was no such name at `asked_s`; then it will hear of one."""
+    def changed_remotely(self, inode: int) -> list[Node]:
+        """Discard what is cached about an inode that another client has changed; return its nodes."""
         with self._lock:
-            if not self.is_followed(asked_s, directory) or len(directory.absent) >= ABSENT_MAX:
+            self._mark_changed(inode)
+            nodes = self.with_inode(inode)
+            for node in nodes:
+                self._drop_cached(node)
+            return nodes
+
+    def snapshots_changed(self, node: Node) -> None:
+        """Discard what is cached about a `.snapshot` directory."""
+        with self._lock:
+            self._drop_cached(node)
+
+    def _drop_cached(self, node: Node) -> None:
+        node.remote_change_s, node.no_xattrs_s, node.has_attributes = time.monotonic(), 0.0, False
+        node.changes += 1
+        node.listing = node.last_status = None
+        self._cached.pop(node.id, None)
+
+    def add_absent(self, directory: Node, name: str, asked_s: float) -> bool:
+        """Record a negative lookup. Return whether the kernel may cache it until it is invalidated."""
+        with self._lock:
+            if not self.is_tracked(asked_s, directory):
+                return False
+            directory.children.pop(name, None)
+            if len(directory.absent) >= ABSENT_MAX:
                 return False
             if name not in directory.absent:
-                directory.absent[name] = self._notes.note_absent(directory.id, name)
+                directory.absent[name] = self._handover.save_absent(directory.id, name)
             return True
 
-    def _exists(self, directory: Node, name: str) -> None:
-        """Note that the kernel will not keep a name as absent; the lock is held."""
-        if (place := directory.absent.pop(name, None)) is not None:
-            self._notes.records.drop([place])
-
-    def forget_absent(self, directory: Node) -> list[str]:
-        """Return the names that the kernel keeps as absent, for it to forget them."""
+    def has_dentry(self, directory: Node, name: str) -> bool:
+        """Return whether the kernel may have a long-lived dentry for a name. The caller must then invalidate it."""
         with self._lock:
-            found = directory.absent
-            directory.absent = {}
-            self._notes.records.drop(found.values())
+            return self._clear_absent(directory, name) or name in directory.children
+
+    def _clear_absent(self, directory: Node, name: str) -> bool:
+        if (slot := directory.absent.pop(name, None)) is not None:
+            self._handover.records.drop([slot])
+        return slot is not None
+
+    def take_absent(self, directory: Node) -> list[str]:
+        """Return the negative dentries of a directory, which the caller must invalidate."""
+        with self._lock:
+            found, directory.absent = directory.absent, {}
+            self._handover.records.drop(found.values())
         return list(found)
 
-    def changed_elsewhere(self, path: str) -> tuple[Node, str, Node | None] | None:
-        """Hear that others changed what is at a path; return the last directory on the way to it that is known, the
-        name in there, and what it stands for. The name is "" where the kernel knows nothing of it. None: the path is
-        not in this folder."""
-        root = self.root.name if self.root.name != paths.ROOT else ""
-        if not f"{path}/".startswith(f"{root}/"):
-            return None
-        names, now_s = path[len(root) + 1 :].split("/"), time.monotonic()
+    def drop_name(self, parent: Node, name: str, node: Node) -> None:
+        """Forget a name that no longer refers to a node, and whose dentry the kernel is about to revalidate."""
         with self._lock:
-            node = self.root
-            for depth, name in enumerate(names, 1):
-                child = node.children.get(name)
-                if child is None or depth == len(names):
-                    break
-                node = child
-            for one in (node, child):
-                if one is not None:
-                    one.foreign_s, one.bare_s = now_s, 0.0
-                    one.changes += 1
-                    one.listing = None
-                    self._known.pop(one.id, None)
-            self._outdate(node)
-            if child is not None:
-                child.is_told, child.moved_s = False, now_s
-            is_kept = child is not None or name in node.absent
-            self._exists(node, name)
-            return node, name if is_kept else "", child
-
-    def known(self, node: Node) -> tuple[FileStatus, float] | None:
-        """Return the status of a node that the masters told a moment ago, and when they were asked."""
-        known = self._known.get(node.id)
-        if known is None or node.place:  # what others change there is not heard of here
-            return None
-        return known if known[1] >= self._followed_s or self.is_current(known[1]) else None
-
-    def hear(self, node: Node, status: FileStatus, asked_s: float, *, is_change: bool = False) -> None:
-        """Keep what the masters said at `asked_s` or later. After an own change (`is_change`) what was asked for before
-        counts no more."""
-        with self._lock:
-            known = self._known.get(node.id)
-            if asked_s < node.foreign_s:
-                return
-            if is_change:
-                node.changed_s = time.monotonic()
-                asked_s = node.changed_s if asked_s >= self._followed_s else asked_s
-                if known is not None and status.ctime_us < known[0].ctime_us:
-                    return  # another change came later, and its answer earlier
-            elif asked_s < node.changed_s or (known is not None and asked_s < known[1]):
-                return
-            if known is not None and isinstance(known[0], GrowingStatus) and known[0].version == status.version:
-                status = growing(status)  # its tail is open until it has another version
-            self._known.pop(node.id, None)
-            self._known[node.id] = status, asked_s
-            listing = node.parent.listing if is_change and node.parent is not None else None
-            if listing is not None and node.name in listing.entries:
-                listing.entries[node.name] = status
-            if len(self._known) > KNOWN_MAX:
-                del self._known[next(iter(self._known))]
-
-    def change(self, node: Node, status: FileStatus, asked_s: float) -> None:
-        """Hear what a node is since a change that was made here after `asked_s`, but for commits of its content."""
-        node.acls = dict(status.xattrs)
-        if node.parent is not None:
-            self.note(node.parent, node.name, status, is_new=False)
-        self.hear(node, status, asked_s, is_change=True)
-        if node.content is not None:
-            node.content.see(status)
-
-    def open_below(self, node: Node) -> Iterator[Node]:
-        """Yield the open files at and below a node."""
-        stack = [node]
-        while stack:
-            node = stack.pop()
-            if node.content is not None:
-                yield node
-            stack += list(node.children.values())
+            if parent.children.get(name) is node:
+                del parent.children[name]

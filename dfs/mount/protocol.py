@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from dfs.checksum import Buffer
 from dfs.errors import ProtocolError, VersionMismatch
+from dfs.paths import decode_name, encode_name
 
 MAJOR: Final = 7
 MINOR: Final = 38  # the newest whose messages are known here; the kernel speaks the older one of both
@@ -74,8 +75,8 @@ WANTED: Final = (
 NOTHING: Final = Feature(0)
 LOCKS: Final = Feature.POSIX_LOCKS | Feature.FLOCK_LOCKS  # without them the kernel's own locks, of this machine, count
 
-REPEATED: Final = 1 << 63  # of the number of a request: it was sent before, to a server that did not answer it
-AT_ONCE: Final = frozenset({2, 36, 42})  # kinds of requests that need no answer: Forget, Interrupt
+RESENT: Final = 1 << 63  # of the number of a request: it was sent before, to a server that did not answer it
+NO_REPLY: Final = frozenset({2, 36, 42})  # kinds of requests that need no answer: Forget, Interrupt
 
 # --- flags of single messages
 
@@ -207,6 +208,22 @@ class Create(NamedTuple):
     flags: int
     mode: int
     umask: int
+
+
+class CreateTemporary(NamedTuple):
+    """open(2) with O_TMPFILE."""
+
+    flags: int
+    mode: int
+    umask: int
+
+
+class Seek(NamedTuple):
+    """lseek(2) with SEEK_DATA or SEEK_HOLE. A negative offset arrives as a huge one."""
+
+    handle: int
+    offset: int
+    whence: int
 
 
 class Read(NamedTuple):
@@ -388,14 +405,14 @@ def _names(data: memoryview, count: int) -> list[str]:
     found = bytes(data).split(b"\0")
     if len(found) <= count:
         raise ProtocolError(f"a request with {len(found) - 1} names instead of {count}")
-    return [name.decode("utf-8", "surrogateescape") for name in found[:count]]
+    return [decode_name(name) for name in found[:count]]
 
 
 def _name(data: memoryview) -> str:
     name, end, _ = bytes(data).partition(b"\0")
     if not end:
         raise ProtocolError("a request with 0 names instead of 1")
-    return name.decode("utf-8", "surrogateescape")
+    return decode_name(name)
 
 
 def _init(data: memoryview, _header: Header) -> Init:
@@ -459,7 +476,7 @@ def _write(data: memoryview, _header: Header) -> Write:
 def _setxattr(data: memoryview, _header: Header) -> SetXattr:
     size, flags = _U32X2.unpack_from(data)  # the short form: SETXATTR_EXT is not taken
     name = _name(data[8:])
-    start = 8 + len(name.encode("utf-8", "surrogateescape")) + 1
+    start = 8 + len(encode_name(name)) + 1
     if len(data) < start + size:
         raise ProtocolError(f"an attribute of {size} bytes comes in {len(data)}")
     return SetXattr(name, bytes(data[start : start + size]), flags)
@@ -496,7 +513,9 @@ _FIXED: Final[dict[int, tuple[type[Body], struct.Struct]]] = {  # requests that 
     36: (Interrupt, _U64),
     38: (Destroy, struct.Struct("")),
     43: (Allocate, struct.Struct("=QQQI")),
+    46: (Seek, _READ),
     47: (CopyRange, _COPY),
+    51: (CreateTemporary, struct.Struct("=III4x")),
 }
 _PARSERS: Final[dict[int, Callable[[memoryview, Header], Body]]] = {
     1: lambda data, _: Lookup(_name(data)),
@@ -540,6 +559,7 @@ class Attributes(NamedTuple):
     uid: int
     gid: int
     rdev: int = 0
+    hole_size: int = 0  # bytes that do not count in st_blocks
 
 
 _REPLY: Final = struct.Struct("=IiQ")
@@ -588,10 +608,10 @@ def negotiate(init: Init, more: Feature = NOTHING) -> tuple[Feature, bytes]:
 
 def _fields(found: Attributes) -> tuple[int, ...]:
     """Return attributes as the kernel's structure has them."""
-    inode, size, atime, mtime, ctime, mode, link_count, uid, gid, rdev = found
+    inode, size, atime, mtime, ctime, mode, link_count, uid, gid, rdev, hole_size = found
     second = 10**9
     times = atime // second, mtime // second, ctime // second, atime % second, mtime % second, ctime % second
-    return inode, size, -(-size // BLOCK_SIZE), *times, mode, link_count, uid, gid, rdev, IO_SIZE, 0
+    return inode, size, -((hole_size - size) // BLOCK_SIZE), *times, mode, link_count, uid, gid, rdev, IO_SIZE, 0
 
 
 def entry(node: int, found: Attributes | None, valid_s: float) -> bytes:
@@ -614,6 +634,16 @@ def opened(handle: int, flags: int) -> bytes:
 def written(size: int) -> bytes:
     """Return the body that tells how much was written, or how large an extended attribute is."""
     return _U32X2.pack(size, 0)
+
+
+def position(offset: int) -> bytes:
+    """Return the reply to LSEEK."""
+    return _U64.pack(offset)
+
+
+def node_of(entry_reply: bytes) -> int:
+    """Return the node ID in the result of `entry`."""
+    return int(_U64.unpack_from(entry_reply)[0])
 
 
 def lock(start: int, last: int, kind: int, pid: int) -> bytes:
@@ -649,7 +679,7 @@ def invalidate_inode(node: int, *, with_pages: bool) -> list[bytes | bytearray |
     return [_REPLY.pack(_REPLY.size + len(body), 2, 0), body]
 
 
-def outdated(notice: Sequence[Buffer]) -> int:
+def invalidated_node(notice: Sequence[Buffer]) -> int:
     """Return the node of which a notice says that its attributes are not current, 0 for another notice."""
     if _REPLY.unpack(notice[0])[1] != 2:
         return 0
@@ -665,6 +695,6 @@ def store(node: int, data: Buffer) -> list[bytes | bytearray | memoryview]:
 
 def invalidate_entry(parent: int, name: str) -> list[bytes | bytearray | memoryview]:
     """Return the notice that a name may stand for something else: the kernel is to ask for it when it is used."""
-    encoded = name.encode("utf-8", "surrogateescape")
+    encoded = encode_name(name)
     body = _NOTIFY_ENTRY.pack(parent, len(encoded), EXPIRE_ONLY) + encoded + b"\0"
     return [_REPLY.pack(_REPLY.size + len(body), 3, 0), body]

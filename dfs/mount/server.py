@@ -24,7 +24,7 @@ from dfs.log import get_logger
 from dfs.mount import protocol as k
 from dfs.mount.device import RESTART
 from dfs.mount.error_numbers import error_number
-from dfs.mount.folder import Folder
+from dfs.mount.filesystem import Filesystem
 
 SERVERS_MAX: Final = 8  # that may die while they work for one request, before that is an error
 THREADS_MAX: Final = 64  # requests under way; more wait
@@ -74,7 +74,7 @@ class Server:
     `restart`: ends this server soon, for another one to take its place; None: there would be none.
     """
 
-    def __init__(self, fd: int, folder: Folder, *, restart: Callable[[], None] | None = None) -> None:
+    def __init__(self, fd: int, folder: Filesystem, *, restart: Callable[[], None] | None = None) -> None:
         self._fd = fd
         self._folder = folder
         self._restart = restart
@@ -130,7 +130,7 @@ class Server:
                 self._has_ended.set()
                 self._tick.set()
                 return
-            if int.from_bytes(view[4:8], sys.byteorder) in k.AT_ONCE:  # it takes no time
+            if int.from_bytes(view[4:8], sys.byteorder) in k.NO_REPLY:  # it takes no time
                 self._handle(view[:size])
                 continue
             with self._lock:
@@ -166,7 +166,7 @@ class Server:
         """Answer a request. The thread must go on whatever happens: others wait for it."""
         try:
             header, body = k.parse(data)
-            if type(body) in _PLAIN and header.unique < k.REPEATED:
+            if type(body) in _PLAIN and header.unique < k.RESENT:
                 self._answer_first(header, body)
             elif isinstance(body, k.Forget):
                 self._folder.forget(body)
@@ -181,12 +181,12 @@ class Server:
                 log.error("mount_request_not_understood", reason=error.message)
             else:
                 log.exception("mount_request_crashed")
-            if len(data) >= k.HEADER_SIZE and int.from_bytes(data[4:8], sys.byteorder) not in k.AT_ONCE:
+            if len(data) >= k.HEADER_SIZE and int.from_bytes(data[4:8], sys.byteorder) not in k.NO_REPLY:
                 self._send(k.failure(int.from_bytes(data[8:16], sys.byteorder), errno.EIO))
 
     def _answer(self, header: k.Header, body: k.Body) -> None:
-        with self._folder.noting(header, body) as server_count:
-            if header.unique & k.REPEATED:
+        with self._folder.recording(header, body) as server_count:
+            if header.unique & k.RESENT:
                 self._answer_again(header, body, server_count)
             elif isinstance(body, k.GetXattr) and body.name == RESTART:
                 self._restart_for(header)
@@ -202,7 +202,7 @@ class Server:
             log.error("mount_request_refused", request=type(body).__name__, reason=f"{server_count} servers died of it")
             self._send(k.failure(header.unique, errno.EIO))
         else:
-            self._folder.begin_again(header)
+            self._folder.prepare_resent(header)
             self._answer_first(header, body)
 
     def _restart_for(self, header: k.Header) -> None:
@@ -220,13 +220,12 @@ class Server:
     def _answer_first(self, header: k.Header, body: k.Body) -> None:
         handler = self._folder.handlers.get(type(body))
         if handler is None:
-            number = 0 if isinstance(body, k.Destroy) else errno.EPERM if isinstance(body, k.Link) else errno.ENOSYS
-            self._send(k.failure(header.unique, number))
+            self._send(k.failure(header.unique, 0 if isinstance(body, k.Destroy) else errno.ENOSYS))
             return
         self._waiting[header.unique] = header.pid
         try:
             answer = handler(header, body)
-        except (DfsError, OSError, UnicodeEncodeError) as error:  # the last: a name that is not valid UTF-8
+        except (DfsError, OSError) as error:
             number = error_number(error)
             log.debug("mount_request_failed", request=type(body).__name__, number=number, reason=str(error))
             self._send(k.failure(header.unique, number))

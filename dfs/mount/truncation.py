@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from dfs.mount.changes import Range
+from dfs.mount.dirty_ranges import Range
 from dfs.net.parts import FileStatus
 
 
@@ -29,6 +29,10 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
 
     status: FileStatus
     extents: tuple[Extent, ...]
+
+    def holes(self) -> list[Range]:
+        """Return the maximal holes, in order."""
+        return _merged([(start, end - start) for start, end, extent in _placed(self) if not extent.handle])
 
 
 class Replace(NamedTuple):

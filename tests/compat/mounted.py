@@ -18,13 +18,13 @@ from typing import Any
 from dfs.client import ClusterAccess
 from dfs.config import ClusterConfig
 from dfs.mount import protocol as k
-from dfs.mount.cluster import MountClient
+from dfs.mount.client import MountClient
 from dfs.mount.daemon import Task
-from dfs.mount.folder import Folder
+from dfs.mount.filesystem import Filesystem
+from dfs.mount.handover.records import make_memory
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.holder import TRIAL, Held
-from dfs.mount.notes import Notes
 from dfs.mount.options import MountOptions
-from dfs.mount.records import make_memory
 from tests.compat.commands import ROOT
 
 HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
@@ -44,19 +44,21 @@ class Server:
         memory = make_memory()
         if left is not None:
             os.pwrite(memory, left.read_bytes(), 0)
-        self.notes = Notes(memory)
-        self.client = MountClient(ClusterAccess.from_config(config), timeout_s=30, notes=self.notes.calls)
-        self.folder = Folder(self.client, path, memory_size=1 << 26, notify=lambda _: None, notes=self.notes)
+        self.handover = HandoverState(memory)
+        self.client = MountClient(ClusterAccess.from_config(config), timeout_s=30, journal=self.handover.calls)
+        self.filesystem = Filesystem(
+            self.client, path, memory_size=1 << 26, notify=lambda _: None, handover=self.handover
+        )
         self._unique = 2 * UNANSWERED if left else 2
 
     def ask(self, body: Any, node: int = k.ROOT, *, unique: int = 0, before: Callable[[], object] = bool) -> bytes:
         """Answer a request of the kernel; `before` that, when it is done, something else happens."""
         self._unique += 2
         header = HEADER._replace(node=node, unique=unique or self._unique)
-        with self.folder.noting(header, body):
-            if unique & k.REPEATED:
-                self.folder.begin_again(header)
-            answer = self.folder.handlers[type(body)](header, body)
+        with self.filesystem.recording(header, body):
+            if unique & k.RESENT:
+                self.filesystem.prepare_resent(header)
+            answer = self.filesystem.handlers[type(body)](header, body)
             before()
             return b"".join(answer)
 
@@ -73,9 +75,10 @@ class Server:
 
     def end(self) -> None:
         """Be killed: commit nothing, unlock nothing."""
-        self.folder._feed.close()
+        self.filesystem._feed.close()
+        self.filesystem._lease.close()
         self.client.lock_holder._held.clear()
-        self.folder._files._background.shutdown()
+        self.filesystem._files._background.shutdown()
         self.client.close()
 
 
@@ -90,7 +93,7 @@ def leave_folder(config: ClusterConfig, path: str, target: Path, look: Callable[
 
     def look_and_leave() -> None:
         look()
-        (target / MEMORY).write_bytes(server.notes.records._view[: server.notes.records._end])
+        (target / MEMORY).write_bytes(server.handover.records._view[: server.handover.records._end])
 
     for first, last, kind in LOCKS:
         server.ask(k.SetLock(handle, OWNER, first, last, kind, 1, False, is_waiting=False), node)
@@ -120,7 +123,7 @@ def check_programs_go_on(server: Server, path: str, node: int, handle: int) -> N
     expected = bytearray((b"stored\n" * 1000)[:SIZE])
     expected[700 : 700 + len(LINE)] = LINE
     assert server.read(handle) == expected, "what was written is there"
-    server.ask(RENAME, unique=UNANSWERED | k.REPEATED)  # it would fail if it was made again
+    server.ask(RENAME, unique=UNANSWERED | k.RESENT)  # it would fail if it was made again
     for first, last, kind in LOCKS:
         wanted = k.GetLock(handle, OWNER + 1, first, last, k.EXCLUSIVE, 2, False, is_waiting=False)
         assert server.ask(wanted, node) == k.lock(first, last, kind, 1)

@@ -10,7 +10,7 @@ import pytest
 
 from dfs.mount import protocol as k
 from dfs.mount.feed import ChangeFeed
-from dfs.mount.notes import FolderNote
+from dfs.mount.handover.state import FolderNote
 from tests.integration.test_mount_requests import Machine
 from tests.integration.test_mount_successor import Server, copy
 from tests.support.in_process.cluster import MemoryCluster
@@ -30,7 +30,7 @@ def test_direct_writes_and_the_change_feed_follow_the_init_flags(
     monkeypatch.setattr(ChangeFeed, "start", lambda feed: started.append(feed))  # noqa: PLW0108 - must bind as a method
     first = Machine(cluster, features=k.WANTED & ~missing)
     node = first.put(f"file-{missing.value}", b"data")
-    successor = Server(cluster, copy(first.notes.records))
+    successor = Server(cluster, copy(first.handover.records))
     for daemon in (first, successor):
         flags = int.from_bytes(daemon.ask(k.Open(os.O_WRONLY), node)[8:12], "little")
         daemon.end()

@@ -12,7 +12,7 @@ import pytest
 
 import dfs.mount.lock_owners
 from dfs.mount import protocol as k
-from dfs.mount.notes import LOCK_OWNER
+from dfs.mount.handover.state import LOCK_OWNER
 from dfs.net.parts import LOCK_END
 from tests.integration.test_mount_successor import Server, begin
 from tests.support.in_process.cluster import MemoryCluster
@@ -52,7 +52,7 @@ def test_an_ofd_lock_ends_with_its_open_file(daemon: Server, restart: str) -> No
         reopen(daemon, node)
     daemon.ask(lock(handle, OPEN_FILE), node)
     if restart == "earlier-release":
-        records = daemon.notes.records
+        records = daemon.handover.records
         records.drop([record.place for record in records._scan() if record.kind == LOCK_OWNER])
     if restart != "none":
         daemon = daemon.successor()

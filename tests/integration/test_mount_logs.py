@@ -26,7 +26,7 @@ def test_who_follows_a_log_sees_what_another_machine_appends_to_its_tail(here: M
         handle = here.open(node, os.O_RDONLY)
         for count in 2, 3, 4:
             appender.append(b"line\n").result()
-            here.folder._nodes.follow(0.0)  # the masters tell what others change, of which this is nothing
+            here.filesystem._nodes.track(0.0)  # the masters tell what others change, of which this is nothing
             size = int.from_bytes(here.ask(k.GetAttributes(0, 0), node)[24:32], "little")
             assert size == 5 * count
             assert here.ask(k.Read(handle, 0, 100)) == b"line\n" * count
@@ -37,27 +37,27 @@ def test_who_is_about_to_read_a_log_has_its_lines_placed_before_the_kernel_locks
     reader, writer = here.open(node, os.O_RDONLY), here.open(node, os.O_WRONLY | os.O_APPEND)
     here.write(writer, b"line\n")
     here.ask(k.GetAttributes(k.GET_HANDLE, writer), node)
-    assert here.client.look("/polled").size == 6, "who appends does not wait when it asks for the size"
+    assert here.client.lookup("/polled").size == 6, "who appends does not wait when it asks for the size"
     here.ask(k.GetAttributes(k.GET_HANDLE, reader), node)
-    assert here.client.look("/polled").size == 11
+    assert here.client.lookup("/polled").size == 11
 
 
 def test_a_log_that_others_append_to_is_listed_without_a_size_that_would_be_kept(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here.put("listed-log", b"")
-    page = here.client.page
+    list_page = here.client.list_page
 
     def counted(path: str, after: str) -> Any:
         """List as the masters do when the server of an open tail has told them how long that is."""
-        reply = page(path, after)
+        reply = list_page(path, after)
         entries = (structs.replace(one, size=5) if one.path == "listed-log" else one for one in reply.entries)
         return structs.replace(reply, entries=tuple(entries))
 
-    monkeypatch.setattr(here.client, "page", counted)
+    monkeypatch.setattr(here.client, "list_page", counted)
     with there.client.appender("/listed-log") as appender:
         appender.append(b"line\n").result()
-        here.folder._nodes.follow(0.0)  # then the kernel may keep for long what it is told
+        here.filesystem._nodes.track(0.0)  # then the kernel may keep for long what it is told
         directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")
         assert dict(names(here.ask(k.ReadDirectory(directory, 0, 1 << 20, True))))["listed-log"] == 0
         appender.append(b"line\n").result()
@@ -106,17 +106,17 @@ def test_what_the_kernel_has_heard_of_a_longer_file_is_in_the_pages_that_it_fetc
 ) -> None:
     name = f"longer-{is_here}"
     node = here.put(name, b"one ")
-    handle, read = here.open(node, os.O_RDONLY), Content._read_older
+    handle, read = here.open(node, os.O_RDONLY), Content._read_stored
 
     def slowly(*arguments: Any, **named: Any) -> None:
         read(*arguments, **named)
-        monkeypatch.setattr(Content, "_read_older", read)
+        monkeypatch.setattr(Content, "_read_stored", read)
         if is_here:
             here.write(here.open(node, os.O_WRONLY | os.O_APPEND), b"two ")
         else:
             there.client.append(b"two ", f"/{name}")
-            here.folder._nodes.changed_elsewhere(f"/{name}")
+            here.filesystem._nodes.changed_remotely(here.filesystem._nodes[node].inode)
         assert int.from_bytes(here.ask(k.GetAttributes(0, 0), node)[24:32], "little") == 8
 
-    monkeypatch.setattr(Content, "_read_older", slowly)
+    monkeypatch.setattr(Content, "_read_stored", slowly)
     assert here.ask(k.Read(handle, 0, 4096)) == b"one two "

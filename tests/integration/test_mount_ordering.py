@@ -58,7 +58,7 @@ def name() -> str:
 
 
 def ask_as(machine: Machine, caller: k.Header, body: Any, node: int) -> bytes:
-    return b"".join(machine.folder.handlers[type(body)](caller._replace(node=node), body))
+    return b"".join(machine.filesystem.handlers[type(body)](caller._replace(node=node), body))
 
 
 def setattr_(valid: int, *, handle: int = 0, size: int = 0, mtime_s: int = 0, mode: int = 0, uid: int = 0) -> Any:
@@ -103,7 +103,7 @@ def test_the_last_mode_set_on_a_dirty_file_holds(here: Machine, name: str, steps
         if is_extended:
             assert here.ask(k.GetXattr(acl.ACCESS, 100), node) == acl_of(mode, is_extended=True)
     here.close(handle)
-    status = here.client.look(f"/{name}")
+    status = here.client.lookup(f"/{name}")
     assert (stat.S_IMODE(status.mode), status.uid) == (mode, 1234 if "chown" in steps else 0)
     assert dict(status.xattrs).get(acl.ACCESS) == (acl_of(mode, is_extended=True) if is_extended else None)
 
@@ -126,32 +126,29 @@ def test_an_mtime_survives_the_commit_of_earlier_chunks(
 ) -> None:
     node, handle = here.create(name)
     with monkeypatch.context() as patch:  # the background commit of the first chunk has not started
-        patch.setattr(here.folder._files._background, "submit", lambda *_: None)
+        patch.setattr(here.filesystem._files._background, "submit", lambda *_: None)
         here.write(handle, bytes(CHUNK))
     here.write(handle, b"rest", CHUNK)
     here.ask(setattr_(k.SET_MTIME, mtime_s=10**9), node)
     here.close(handle)
-    assert here.client.look(f"/{name}").mtime_us == 10**15
+    assert here.client.lookup(f"/{name}").mtime_us == 10**15
 
 
 @pytest.mark.parametrize("flags", [os.O_RDWR, os.O_WRONLY | os.O_APPEND])
-def test_a_late_commit_keeps_the_time_of_the_write(
-    here: Machine, name: str, flags: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dfs.mount.content, "MTIME_ERROR_MAX_S", -1.0)
+def test_a_late_commit_keeps_the_time_of_the_write(here: Machine, name: str, flags: int) -> None:
     node = here.put(name, OLD)
     handle = here.open(node, flags)
     here.write(handle, b"new", 3)
     written_us = mtime_us_in(here, node)
     here.close(handle)
-    assert here.client.look(f"/{name}").mtime_us == written_us
+    assert here.client.lookup(f"/{name}").mtime_us == written_us
 
 
 @pytest.mark.parametrize("interval_s", [0.0, 3600.0])
 def test_the_mtime_of_a_log_follows_its_last_line(
     here: Machine, other: DfsClient, name: str, interval_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dfs.mount.content, "MTIME_ERROR_MAX_S", interval_s)
+    monkeypatch.setattr(dfs.mount.content, "TOUCH_INTERVAL_S", interval_s)
     node = here.put(name, b"")
     for _ in range(EXTENTS_MIN + 4):
         before_us, stored_us = time.time_ns() // 1000, other.stat(f"/{name}").mtime_us
@@ -237,7 +234,7 @@ def test_a_delayed_truncation_is_applied_once_wherever_the_daemon_dies(
 def test_a_truncation_alone_is_committed_by_the_timer(here: Machine, name: str) -> None:
     node = here.put(name, OLD)
     here.open(node, os.O_WRONLY | os.O_TRUNC)
-    assert here.folder._nodes[node].content.is_due(time.monotonic() + COMMIT_AFTER_S)
+    assert here.filesystem._contents[here.filesystem._nodes[node]].is_due(time.monotonic() + COMMIT_AFTER_S)
 
 
 def test_a_truncation_is_committed_when_its_handle_is_released(
@@ -282,7 +279,7 @@ def test_a_failed_truncation_does_not_erase_later_writes(
     handle = here.open(node)
     request = setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=3)
     with monkeypatch.context() as patch:
-        patch.setattr(here.client, "_cut", fail)
+        patch.setattr(here.client, "_truncate", fail)
         with pytest.raises(errors.NoQuorum):
             here.ask(request, node)
     other.append(b"line\n", f"/{name}")
@@ -319,7 +316,7 @@ def test_a_data_change_clears_set_id_bits(
         "open": k.Open(os.O_WRONLY | os.O_TRUNC, k.OPEN_KILL_SUIDGID * is_user),
     }[call]
     ask_as(here, caller, request, node)
-    assert stat.S_IMODE(here.client.look(f"/{name}").mode) == mode_in(here, node) == after
+    assert stat.S_IMODE(here.client.lookup(f"/{name}").mode) == mode_in(here, node) == after
 
 
 @pytest.mark.parametrize(("uid", "after"), [(65534, 0o755), (65533, 0o6755), (0, 0o6755)])
@@ -348,7 +345,7 @@ def test_fallocate_within_the_size_updates_the_mtime(here: Machine, name: str) -
     handle = here.open(node, os.O_WRONLY)
     here.ask(k.Allocate(handle, 0, 1, 0), node)
     here.close(handle)
-    assert here.client.look(f"/{name}").mtime_us > 1
+    assert here.client.lookup(f"/{name}").mtime_us > 1
 
 
 def test_a_direct_write_removes_file_capabilities(here: Machine, name: str) -> None:

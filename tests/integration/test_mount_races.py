@@ -14,9 +14,7 @@ import pytest
 from dfs import errors
 from dfs.mount import content
 from dfs.mount import protocol as k
-from dfs.mount.content import Memory
 from dfs.mount.device import STORED
-from dfs.mount.moved import MovedFiles
 from dfs.testing.cluster import wait_until
 from tests.integration.test_mount_requests import HEADER, Machine, cluster, here, names, there
 from tests.support.in_process.cluster import MemoryCluster
@@ -35,28 +33,13 @@ def test_an_open_file_is_read_while_it_gets_another_name_or_none(
         here.ask(k.Flush(handles[name]))
 
     def slowly(path: str) -> Any:
-        if (change := changes.pop(path[1:], None)) is not None:
-            here.ask(change)
+        here.ask(changes.pop(next(iter(changes))))
         return look(path)
 
     monkeypatch.setattr(here.client, "open", slowly)
     for handle in handles.values():
         assert here.ask(k.Read(handle, 0, 100)) == b"abc"
     assert not changes
-
-
-def test_a_file_that_is_deleted_while_all_open_ones_are_looked_for_can_still_be_read(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    handle, find = here.open(here.put("looked-for", b"abc")), here.client.find_files
-
-    def slowly(*arguments: Any) -> Any:
-        here.ask(k.Unlink("looked-for"))
-        return find(*arguments)
-
-    monkeypatch.setattr(here.client, "find_files", slowly)
-    here.folder._files._look_for_moved()
-    assert here.ask(k.Read(handle, 0, 100)) == b"abc"
 
 
 def test_a_file_that_was_cut_elsewhere_is_read_to_its_present_end(here: Machine, there: Machine) -> None:
@@ -70,7 +53,7 @@ def test_a_file_that_was_cut_elsewhere_is_read_to_its_present_end(here: Machine,
 def test_a_file_is_cut_though_another_one_takes_its_name_meanwhile(
     here: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node, look, changed = here.put("cut", b"abc"), here.client.look, []
+    node, look, changed = here.put("cut", b"abc"), here.client.lookup, []
     handle = here.open(node)
 
     def slowly(path: str) -> Any:
@@ -79,7 +62,7 @@ def test_a_file_is_cut_though_another_one_takes_its_name_meanwhile(
             here.put("cut", b"new")
         return look(path)
 
-    monkeypatch.setattr(here.client, "look", slowly)
+    monkeypatch.setattr(here.client, "lookup", slowly)
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 1, 0, 0, 0, 0, 0), node)
     assert changed
     here.close(handle)
@@ -102,7 +85,7 @@ def test_nobody_opens_what_he_may_not_by_making_it(here: Machine) -> None:
     here.ask(k.MakeSymlink("link", "private"))
     for uid, name in (1000, "private"), (0, "link"):
         with pytest.raises(errors.Conflict):  # then the kernel looks again
-            here.folder.handlers[k.Create](HEADER._replace(uid=uid), k.Create(name, os.O_RDWR, 0o100644, 0))
+            here.filesystem.handlers[k.Create](HEADER._replace(uid=uid), k.Create(name, os.O_RDWR, 0o100644, 0))
     here.ask(k.Create("private", os.O_RDWR, 0o100644, 0))
 
 
@@ -116,7 +99,7 @@ def test_who_writes_into_a_file_takes_its_privileges_also_when_it_was_deleted(he
         here.ask(k.Write(handle, 0, memoryview(b"x"), k.WRITE_KILL_SUIDGID, 0))
         assert int.from_bytes(here.ask(k.GetAttributes(0, 0), node)[76:80], "little") == 0o100755
         here.close(handle)
-    assert here.client.look("/named-suid").mode == 0o100755
+    assert here.client.lookup("/named-suid").mode == 0o100755
 
 
 def test_old_pages_are_kept_for_nobody_until_the_kernel_has_dropped_them(here: Machine, there: Machine) -> None:
@@ -153,7 +136,7 @@ def test_who_cuts_a_file_takes_its_privileges(here: Machine) -> None:
         here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o6755, 0, 0), node)
         assert mode() == 0o106755
         cut()
-        assert mode() == here.client.look("/cut-suid").mode == 0o100755
+        assert mode() == here.client.lookup("/cut-suid").mode == 0o100755
 
 
 def test_an_open_file_that_others_have_moved_is_no_second_one(here: Machine, there: Machine) -> None:
@@ -162,7 +145,7 @@ def test_an_open_file_that_others_have_moved_is_no_second_one(here: Machine, the
     here.write(handle, b"two ", 4)
     there.client.rename("/before", "/after")
     assert here.look("after") == node
-    other = here.open(node, os.O_WRONLY | os.O_APPEND)
+    other = here.open_retrying(node, os.O_WRONLY | os.O_APPEND)
     here.write(other, b"three")
     assert here.ask(k.Read(handle, 0, 100)) == b"one two three"
     here.close(other)
@@ -170,13 +153,14 @@ def test_an_open_file_that_others_have_moved_is_no_second_one(here: Machine, the
     assert here.client.read_file("/after")[1] == b"one two three"
 
 
-def test_a_file_that_was_deleted_here_and_is_back_is_another_one(here: Machine, there: Machine) -> None:
-    node = here.put("is-back", b"old")
+def test_an_open_file_that_is_undeleted_keeps_its_node(here: Machine, there: Machine) -> None:
+    there.client.put(b"old", "/is-back")
+    node = here.look("is-back")
     handle = here.open(node)
     here.ask(k.Unlink("is-back"))
     there.client.undelete("/is-back")
     again = here.look("is-back")
-    assert again not in (0, node)
+    assert again == node
     other = here.open(again)
     here.write(other, b"new")
     here.close(other)
@@ -198,8 +182,8 @@ def test_a_mode_that_could_not_be_set_with_a_line_is_set_later(here: Machine, mo
         with pytest.raises(errors.NoQuorum):
             here.ask(k.Fsync(handle))
     monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
-    here.folder.commit_due()
-    wait_until(lambda: here.client.look("/mode-later").mode == 0o100600, 30, "the mode is set")
+    here.filesystem.commit_due()
+    wait_until(lambda: here.client.lookup("/mode-later").mode == 0o100600, 30, "the mode is set")
 
 
 def test_a_line_in_a_new_log_is_stored_though_the_log_stays_open(
@@ -207,29 +191,9 @@ def test_a_line_in_a_new_log_is_stored_though_the_log_stays_open(
 ) -> None:
     monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
     here.write(here.open(here.create("new.log")[0], os.O_WRONLY | os.O_APPEND), b"line")
-    here.folder.commit_due()
-    wait_until(lambda: there.client.look("/new.log").size == 4, 30, "the line is stored")
+    here.filesystem.commit_due()
+    wait_until(lambda: there.client.lookup("/new.log").size == 4, 30, "the line is stored")
     assert there.client.read_file("/new.log")[1] == b"line"
-
-
-def test_a_file_that_is_renamed_and_back_while_open_ones_are_looked_for_stays_the_same_file(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    node, find, turns = here.put("back", b"abc"), here.client.find_files, []
-    here.open(node)
-
-    def slowly(*arguments: Any) -> Any:
-        turns.append(len(turns))
-        if len(turns) > 1:
-            return find(*arguments)
-        here.ask(k.Rename("back", k.ROOT, "away", 0))
-        reply = find(*arguments)
-        here.ask(k.Rename("away", k.ROOT, "back", 0))
-        return reply
-
-    monkeypatch.setattr(here.client, "find_files", slowly)
-    here.folder._files._look_for_moved()
-    assert here.look("back") == node
 
 
 def test_who_opens_a_file_that_was_restored_reads_it_though_another_program_has_it_open(here: Machine) -> None:
@@ -242,7 +206,11 @@ def test_who_opens_a_file_that_was_restored_reads_it_though_another_program_has_
     here.write(handle, b"new and longer")
     here.ask(k.Flush(handle))
     here.client.snapshots.restore("/kept", "s")
-    assert here.ask(k.Read(here.open(node, os.O_RDONLY), 0, 100)) == b"old"
+    with pytest.raises(errors.Conflict):  # the kernel looks the name up again
+        here.open(node, os.O_RDONLY)
+    restored = k.node_of(here.ask(k.Lookup("f"), here.look("kept")))
+    assert here.ask(k.Read(here.open(restored, os.O_RDONLY), 0, 100)) == b"old"
+    assert here.ask(k.Read(handle, 0, 100)) == b"new and longer"
 
 
 def test_a_file_that_was_closed_with_async_is_stored_when_there_is_room_again(
@@ -258,13 +226,13 @@ def test_a_file_that_was_closed_with_async_is_stored_when_there_is_room_again(
     with monkeypatch.context() as patch:
         patch.setattr(machine.client, "apply", fail)
         machine.close(handle)
-        machine.folder._nodes.forget(node, 1)
+        machine.filesystem._nodes.forget(node, 1)
         assert machine.ask(k.Read(machine.open(machine.look("left")), 0, 10)) == b"closed"
     monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
-    machine.folder.commit_due()
-    wait_until(lambda: machine.client.look("/left").size == 6, 30, "the file is stored")
-    machine.folder.commit_due()
-    assert not machine.folder._files._left
+    machine.filesystem.commit_due()
+    wait_until(lambda: machine.client.lookup("/left").size == 6, 30, "the file is stored")
+    machine.filesystem.commit_due()
+    assert not machine.filesystem._files._retrying
     machine.end()
 
 
@@ -387,31 +355,29 @@ def test_who_opens_a_name_gets_the_file_that_others_gave_it(here: Machine, there
         here.ask(k.Unlink("given"))
 
 
-def test_who_asks_for_a_file_that_others_have_deleted_looks_again(here: Machine, there: Machine) -> None:
+def test_a_remotely_deleted_file_has_no_links(here: Machine, there: Machine) -> None:
     node = here.put("asked", b"abc")
     there.ask(k.Unlink("asked"))
-    here.folder._nodes.changed_elsewhere("/asked")
-    with pytest.raises(errors.Conflict):
-        here.ask(k.GetAttributes(0, 0), node)
+    wait_until(lambda: here.ask(k.GetAttributes(0, 0), node)[80:84] == bytes(4), 30, "the link count is 0")
 
 
 def test_a_directory_is_listed_though_others_delete_a_file_that_was_just_written(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.feed.ChangeFeed._changed", lambda _feed, _path: iter(()))  # it comes too late
-    node, page = here.put("listed", b"abc"), here.client.page
+    monkeypatch.setattr("dfs.mount.feed.ChangeFeed._changed", lambda *_: iter(()))  # it comes too late
+    node, list_page = here.put("listed", b"abc"), here.client.list_page
 
     def slowly(*arguments: Any) -> Any:
-        reply = page(*arguments)
+        reply = list_page(*arguments)
         handle = here.open(node)
         here.write(handle, b"new")
         here.close(handle)
         there.client.delete("/listed")
         return reply
 
-    monkeypatch.setattr(here.client, "page", slowly)
+    monkeypatch.setattr(here.client, "list_page", slowly)
     directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")
-    assert ("listed", 0) in names(here.ask(k.ReadDirectory(directory, 0, 1 << 20, True)))
+    assert "listed" in dict(names(here.ask(k.ReadDirectory(directory, 0, 1 << 20, True))))
 
 
 @pytest.mark.parametrize("stored", [b"", b"0123456789"])
@@ -459,7 +425,7 @@ def test_what_got_no_answer_is_stored_once_and_not_over_what_others_wrote_since(
         raise errors.DeadlineExceeded("no answer came", may_have_happened="yes")
 
     with monkeypatch.context() as patch:
-        patch.setattr(here.client._calls, "send", here.notes.calls.through(unheard))
+        patch.setattr(here.client._calls, "send", here.handover.calls.wrap(unheard))
         for _ in range(count):
             with pytest.raises(errors.DeadlineExceeded):
                 here.ask(k.Flush(mine))
@@ -490,12 +456,12 @@ def test_attributes_that_come_after_a_commit_without_an_answer_are_set(
         raise errors.DeadlineExceeded("no answer came", may_have_happened="yes")
 
     with monkeypatch.context() as patch:
-        patch.setattr(here.client._calls, "send", here.notes.calls.through(unheard))
+        patch.setattr(here.client._calls, "send", here.handover.calls.wrap(unheard))
         with pytest.raises(errors.DeadlineExceeded):
             here.ask(k.Flush(mine))
     here.ask(k.SetAttributes(k.SET_MODE | k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0o600, 0, 0), node)
     here.close(mine)
-    status = here.client.look("/mode-after-silence")
+    status = here.client.lookup("/mode-after-silence")
     assert (status.mode & 0o777, status.mtime_us) == (0o600, 7_000_000)
 
 
@@ -532,7 +498,7 @@ def test_the_kernel_asks_for_a_size_that_lacks_what_others_appended_before_a_com
     here.write(writing, b"F")
     here.ask(k.Flush(writing))
     reading = here.open(node, os.O_RDONLY)
-    assert here.folder._nodes.is_asked(node)
+    assert here.filesystem._nodes.is_uncached(node)
     for handle in writing, appending, reading:
         here.close(handle)
 
@@ -561,7 +527,7 @@ def test_a_stamp_that_is_emptied_again_has_a_new_time(here: Machine) -> None:
     node = here.put("stamp", b"")
     here.client.utime("/stamp", ns=(0, 10**18))
     here.close(here.open(node, os.O_WRONLY | os.O_TRUNC))  # as `: > stamp` in a Makefile
-    assert here.client.look("/stamp").mtime_us > 10**15
+    assert here.client.lookup("/stamp").mtime_us > 10**15
 
 
 def test_a_file_has_the_time_that_was_set_also_when_it_is_deleted(here: Machine) -> None:
@@ -570,7 +536,7 @@ def test_a_file_has_the_time_that_was_set_also_when_it_is_deleted(here: Machine)
     here.ask(k.Fsync(handle))
     here.ask(k.SetAttributes(k.SET_MTIME, 0, 0, 0, 10**18, 0, 0, 0), node)
     here.ask(k.Unlink("timed-and-deleted"))
-    status = here.folder._nodes[node].content.present()
+    status = here.client.lookup(here.filesystem._nodes[node].path)
     assert (status.mtime_us, status.size) == (10**15, 1)
     here.close(handle)
 
@@ -581,9 +547,9 @@ def test_who_takes_a_folder_away_waits_until_all_is_stored(cluster: MemoryCluste
         _, handle = machine.create("closed-last")
         machine.write(handle, b"x")
         machine.ask(k.Flush(handle))
-        assert machine.client.look("/closed-last").size == 0
+        assert machine.client.lookup("/closed-last").size == 0
         machine.ask(k.GetXattr(STORED, 128))  # as `dfs umount` does first
-        assert machine.client.look("/closed-last").size == 1
+        assert machine.client.lookup("/closed-last").size == 1
     finally:
         machine.end()
 
@@ -635,23 +601,6 @@ def test_two_machines_that_copy_onto_the_same_file_do_not_join_their_copies(
     assert there.client.read_file("/target")[1] == ours + theirs[len(ours) :]
 
 
-def test_an_open_file_that_was_deleted_has_no_extended_attributes_and_keeps_its_space(here: Machine) -> None:
-    node, handle = here.create("nameless")
-    here.write(handle, b"abc")
-    here.ask(k.Unlink("nameless"))
-    assert here.ask(k.ListXattr(100), node) == b""
-    for body, number in (
-        (k.GetXattr("user.a", 100), errno.ENODATA),
-        (k.SetXattr("user.a", b"1", 0), errno.EOPNOTSUPP),
-        (k.RemoveXattr("user.a"), errno.ENODATA),
-        (k.Allocate(handle, 0, 1, 3), errno.EOPNOTSUPP),
-    ):
-        with pytest.raises(OSError, match=os.strerror(number)):
-            here.ask(body, node)
-    assert here.ask(k.Read(handle, 0, 5)) == b"abc"
-    here.close(handle)
-
-
 @pytest.mark.parametrize("is_tried", [False, True])
 def test_what_a_program_writes_through_a_mapping_after_closing_is_stored_when_there_is_room_again(
     here: Machine, monkeypatch: pytest.MonkeyPatch, is_tried: bool
@@ -668,36 +617,13 @@ def test_what_a_program_writes_through_a_mapping_after_closing_is_stored_when_th
         patch.setattr(here.client, "apply", fail)
         here.ask(k.Write(handle, 0, memoryview(b"mapped"), k.WRITE_FROM_CACHE, 0))
         if is_tried:
-            here.folder.commit_due()
-            wait_until(lambda: here.folder._files._files[handle].content.has_failed, 30, "a commit has failed")
+            here.filesystem.commit_due()
+            wait_until(lambda: here.filesystem._files._files[handle].content.has_failed, 30, "a commit has failed")
         here.ask(k.Release(handle))
-    here.folder.commit_due()
+    here.filesystem.commit_due()
     wait_until(lambda: here.client.read_file(f"/{name}")[1] == b"mapped", 30, "the file is stored")
-    here.folder.commit_due()
-    assert not here.folder._files._left
-
-
-def test_deleted_files_take_memory_of_their_own_and_no_more(
-    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dfs.mount.folder.Memory", lambda _: Memory(1000))
-    machine = Machine(cluster)
-    (node, handle), (_, other) = machine.create("deleted"), machine.create("beside")
-    appending = machine.open(node, os.O_WRONLY | os.O_APPEND)
-    machine.ask(k.Unlink("deleted"))
-    with monkeypatch.context() as patch:
-        patch.setattr(machine.client, "apply", lambda *_, **__: (_ for _ in ()).throw(errors.NotEnoughServers("")))
-        with pytest.raises(errors.NotEnoughServers):
-            machine.write(other, bytes(2000))
-        machine.write(handle, bytes(1000))  # though there is no more room for what waits to be stored
-    for opened in handle, appending:
-        with pytest.raises(errors.DiskFull):
-            machine.write(opened, b"more", 1000)
-    machine.write(other, b"others")
-    monkeypatch.setattr(machine.client, "apply", None)
-    machine.write(other, b"others")  # waits, and is not stored at once
-    monkeypatch.undo()
-    machine.end()
+    here.filesystem.commit_due()
+    assert not here.filesystem._files._retrying
 
 
 def test_a_copy_without_an_answer_is_not_made_in_another_way_too(
@@ -724,7 +650,7 @@ def test_old_kernels_write_through_the_pages_that_others_read(
     there.put("paged-before", b"before")
     node = here.look("paged-before")
     assert open_flags(os.O_WRONLY) & k.OPEN_DIRECT_IO
-    monkeypatch.setattr(here.folder._files, "_has_direct_writes", False)
+    monkeypatch.setattr(here.filesystem._files, "_has_direct_writes", False)
     assert not open_flags(os.O_WRONLY | os.O_APPEND) & k.OPEN_DIRECT_IO
     there.client.write_at("/paged-before", 0, b"others")
     assert not open_flags(os.O_RDONLY) & k.OPEN_KEEP_CACHE, "it may have pages of what was written"
@@ -750,7 +676,7 @@ def test_an_open_file_is_stored_though_something_else_took_its_name_elsewhere(
 
 
 @pytest.mark.parametrize("taken_by", ["nothing", "a file", "a directory"])
-def test_a_log_is_read_on_though_its_name_went_to_something_else_and_the_masters_forgot_how(
+def test_a_log_is_read_on_though_its_name_went_to_something_else(
     here: Machine, there: Machine, taken_by: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = here.put("log", b"old")
@@ -761,7 +687,6 @@ def test_a_log_is_read_on_though_its_name_went_to_something_else_and_the_masters
         there.client.put(b"other", "/log")
     elif taken_by == "a directory":
         there.client.make_directory("/log")
-    monkeypatch.setattr(MovedFiles, "find", lambda *_: False)
     monkeypatch.setattr(content, "ANSWER_AGE_MAX_S", -1.0)  # who reads the end asks where that is
     assert here.ask(k.Read(reader, 0, 100)) == b"old"
     for handle in (reader, writer):
@@ -773,6 +698,6 @@ def test_a_log_is_read_on_though_its_name_went_to_something_else_and_the_masters
 
 def test_directories_that_hold_files_are_listed_with_their_attributes(here: Machine) -> None:
     here.client.put(b"content", "/filled/file", parents=True)  # a remote change would race with the listing
-    here.folder._nodes.follow(0.0)
+    here.filesystem._nodes.track(0.0)
     directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")
     assert dict(names(here.ask(k.ReadDirectory(directory, 0, 1 << 20, True))))["filled"] != 0

@@ -21,12 +21,13 @@ import dfs.mount.names
 import dfs.mount.open_files
 from dfs import acl, errors
 from dfs.mount import protocol as k
-from dfs.mount.cluster import MountClient
+from dfs.mount.client import MountClient
 from dfs.mount.content import Content
+from dfs.mount.error_numbers import error_number
 from dfs.mount.feed import ChangeFeed
-from dfs.mount.folder import Folder
+from dfs.mount.filesystem import Filesystem
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.nodes import Nodes
-from dfs.mount.notes import Notes
 from dfs.mount.open_files import has_descriptor
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
@@ -39,17 +40,31 @@ CHUNK = 256 * 1024
 class Machine:
     """A folder that is mounted, as the kernel of one machine sees it."""
 
-    def __init__(self, cluster: MemoryCluster, *, is_async: bool = False, features: k.Feature = k.WANTED) -> None:
-        self.notes = Notes()
-        self.client = MountClient(cluster.access(), timeout_s=30, notes=self.notes.calls)
+    def __init__(
+        self,
+        cluster: MemoryCluster,
+        *,
+        is_async: bool = False,
+        features: k.Feature = k.WANTED,
+        memory_size: int = 1 << 26,
+        path: str = "/",
+    ) -> None:
+        self.handover = HandoverState()
+        self.client = MountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
         self.told: list[bytes] = []  # notices to the kernel
         notify = lambda parts: self.told.append(b"".join(parts))  # noqa: E731
-        self.folder = Folder(
-            self.client, "/", memory_size=1 << 26, notify=notify, is_async=is_async, notes=self.notes, features=features
+        self.filesystem = Filesystem(
+            self.client,
+            path,
+            memory_size=memory_size,
+            notify=notify,
+            is_async=is_async,
+            handover=self.handover,
+            features=features,
         )
 
     def ask(self, body: Any, node: int = k.ROOT) -> bytes:
-        return b"".join(self.folder.handlers[type(body)](HEADER._replace(node=node), body))
+        return b"".join(self.filesystem.handlers[type(body)](HEADER._replace(node=node), body))
 
     def look(self, name: str) -> int:
         """Return the node of a name, 0 when there is none."""
@@ -62,6 +77,13 @@ class Machine:
 
     def open(self, node: int, flags: int = os.O_RDWR) -> int:
         return int.from_bytes(self.ask(k.Open(flags), node)[:8], "little")
+
+    def open_retrying(self, node: int, flags: int = os.O_RDWR) -> int:
+        """Open a file, and retry once after ESTALE as the kernel does."""
+        try:
+            return self.open(node, flags)
+        except errors.Conflict:
+            return self.open(node, flags)
 
     def write(self, handle: int, data: bytes, offset: int = 0) -> None:
         self.ask(k.Write(handle, offset, memoryview(data), 0, os.O_APPEND))  # it counts for what was opened so
@@ -80,7 +102,7 @@ class Machine:
         return node
 
     def end(self) -> None:
-        self.folder.close()
+        self.filesystem.close()
         self.client.close()
 
 
@@ -105,8 +127,10 @@ def there(cluster: MemoryCluster) -> Iterator[Machine]:
 
 
 def test_who_mounts_a_directory_that_is_missing_hears_how_to_make_it(here: Machine) -> None:
-    with pytest.raises(errors.NotFound, match="'/missing' does not exist in the cluster; `dfs mkdir -p` makes it"):
-        Folder(here.client, "/missing", memory_size=1 << 26, notify=lambda _: None)
+    with pytest.raises(
+        errors.NotFound, match="'/missing' does not exist in the cluster; create it with `dfs mkdir -p`"
+    ):
+        Filesystem(here.client, "/missing", memory_size=1 << 26, notify=lambda _: None)
 
 
 def names(answer: bytes) -> list[tuple[str, int]]:
@@ -140,19 +164,19 @@ def test_an_answer_that_comes_late_takes_no_open_file_for_another(
 ) -> None:
     here.put("late", b"old")
     handles = []
-    look = here.client.look
+    look = here.client.lookup
 
     def slowly(path: str) -> Any:
         status = look(path)
         if not handles:
-            monkeypatch.setattr(here.client, "look", look)
+            monkeypatch.setattr(here.client, "lookup", look)
             _, handle = here.create("late.new")
             handles.append(handle)
             here.ask(k.Rename("late.new", k.ROOT, "late", 0))
 
         return status
 
-    monkeypatch.setattr(here.client, "look", slowly)
+    monkeypatch.setattr(here.client, "lookup", slowly)
     here.look("late")
     here.write(handles[0], b"new")
     here.close(handles[0])
@@ -161,18 +185,18 @@ def test_an_answer_that_comes_late_takes_no_open_file_for_another(
 
 def test_a_file_that_was_deleted_meanwhile_is_not_listed_again(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     here.put("gone", b"")
-    page = here.client.page
+    list_page = here.client.list_page
 
     def slowly(path: str, after: str) -> Any:
-        reply = page(path, after)
+        reply = list_page(path, after)
         here.ask(k.Unlink("gone"))
         return reply
 
-    monkeypatch.setattr(here.client, "page", slowly)
+    monkeypatch.setattr(here.client, "list_page", slowly)
     monkeypatch.setattr(dfs.mount.names, "LOOKUPS_WITHIN_S", 60.0)
     here.look("one")
     here.look("two")  # fetches the directory whole
-    monkeypatch.setattr(here.client, "page", page)
+    monkeypatch.setattr(here.client, "list_page", list_page)
     assert here.look("gone") == 0
 
 
@@ -256,7 +280,7 @@ def test_the_end_waits_for_a_file_that_is_being_closed(
     closing.start()
     assert began.wait(30)
     threading.Timer(0.2, go_on.set).start()
-    machine.folder.close()
+    machine.filesystem.close()
     assert here.client.read_file("/last")[1] == b"new"
     closing.join()
     machine.end()
@@ -279,7 +303,7 @@ def test_a_line_that_was_refused_is_not_appended_later(here: Machine, monkeypatc
             pass
     monkeypatch.setattr(here.client, "append_to", append)
     here.close(handle)
-    assert here.client.look("/log").size == taken * len(line)
+    assert here.client.lookup("/log").size == taken * len(line)
 
 
 def test_each_program_hears_that_its_line_may_be_lost(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -312,10 +336,10 @@ def test_a_directory_that_is_read_again_from_its_beginning_is_whole(
     here: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = int.from_bytes(here.ask(k.MakeDirectory("many", 0o755, 0))[:8], "little")
-    page = here.client.page
+    list_page = here.client.list_page
 
     def short(path: str, after: str) -> Any:
-        reply = page(path, after)
+        reply = list_page(path, after)
         return structs.replace(reply, entries=reply.entries[:2], has_more=len(reply.entries) > 2)
 
     def listed() -> list[str]:
@@ -324,7 +348,7 @@ def test_a_directory_that_is_read_again_from_its_beginning_is_whole(
             found += [name for name, _ in more]
         return found[2:]
 
-    monkeypatch.setattr(here.client, "page", short)
+    monkeypatch.setattr(here.client, "list_page", short)
     directory = int.from_bytes(here.ask(k.OpenDirectory(0), node)[:8], "little")
     for name in "cdef":
         here.client.put(b"", f"/many/{name}")
@@ -337,19 +361,19 @@ def test_a_directory_that_is_read_again_from_its_beginning_is_whole(
 def test_names_that_are_asked_for_in_order_are_fetched_together(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     wanted = [f"name-{number:03d}" for number in range(100)]
     here.client.put_many({f"/{name}": b"x" for name in wanted})
-    page, asked = here.client.page, []
+    list_page, asked = here.client.list_page, []
 
     def short(path: str, after: str) -> Any:
         """Tell 20 entries at once."""
         asked.append(after)
-        reply = page(path, after)
+        reply = list_page(path, after)
         return structs.replace(reply, entries=reply.entries[:20], has_more=len(reply.entries) > 20)
 
-    monkeypatch.setattr(here.client, "page", short)
+    monkeypatch.setattr(here.client, "list_page", short)
     monkeypatch.setattr(Nodes, "is_current", lambda _nodes, asked_s: asked_s > 0)
     monkeypatch.setattr(dfs.mount.names, "LOOKUPS_WITHIN_S", 60.0)
-    look = here.client.look
-    monkeypatch.setattr(here.client, "look", lambda path: asked.append(path) or look(path))
+    look = here.client.lookup
+    monkeypatch.setattr(here.client, "lookup", lambda path: asked.append(path) or look(path))
     assert all(here.look(name) for name in wanted)
     assert not here.look("name-050.missing")
     assert len(asked) < 20
@@ -362,8 +386,8 @@ def test_a_file_that_is_made_costs_no_question(here: Machine, monkeypatch: pytes
     here.ask(k.GetAttributes(0, 0), folder)
     here.ask(k.Lookup("one"), folder)
     here.ask(k.Lookup("two"), folder)  # fetches the directory whole
-    monkeypatch.setattr(here.client, "look", None)  # no call to it can succeed
-    monkeypatch.setattr(here.client, "page", None)
+    monkeypatch.setattr(here.client, "lookup", None)  # no call to it can succeed
+    monkeypatch.setattr(here.client, "list_page", None)
     monkeypatch.setattr(here.client, "xattrs", None)
     for name in ("one", "two"):
         assert here.ask(k.Lookup(name), folder)[:8] == bytes(8)
@@ -376,7 +400,7 @@ def test_a_file_that_is_made_costs_no_question(here: Machine, monkeypatch: pytes
     told = here.ask(k.GetAttributes(0, 0), folder)
     monkeypatch.undo()
     seconds, rest_ns = struct.unpack_from("<Q", told, 48)[0], struct.unpack_from("<I", told, 68)[0]
-    assert here.client.look("/made").mtime_us == seconds * 10**6 + rest_ns // 1000
+    assert here.client.lookup("/made").mtime_us == seconds * 10**6 + rest_ns // 1000
 
 
 def test_an_emptied_file_is_empty_for_all_when_its_only_descriptor_is_closed(
@@ -402,7 +426,7 @@ def test_attributes_of_an_open_file_are_seen_while_it_is_written(here: Machine) 
     here.write(handle, b"new")
     assert int.from_bytes(here.ask(k.GetAttributes(0, 0), node)[76:80], "little") == 0o100600
     here.close(handle)
-    assert here.client.look("/mode").mode == 0o100600
+    assert here.client.lookup("/mode").mode == 0o100600
 
 
 def test_with_async_only_fsync_waits_for_the_commit(cluster: MemoryCluster) -> None:
@@ -413,36 +437,36 @@ def test_with_async_only_fsync_waits_for_the_commit(cluster: MemoryCluster) -> N
         for name in names:
             machine.write(handles[name], b"x")
             machine.ask(k.Flush(handles[name]))
-            assert machine.client.look(f"/{name}").size == 0
+            assert machine.client.lookup(f"/{name}").size == 0
         machine.ask(k.Fsync(handles["synced"]))
-        assert machine.client.look("/synced").size == 1
-        assert machine.client.look("/with-its-folder").size == 0
+        assert machine.client.lookup("/synced").size == 1
+        assert machine.client.lookup("/with-its-folder").size == 0
         machine.ask(k.FsyncDirectory(0))
-        assert machine.client.look("/with-its-folder").size == 1
+        assert machine.client.lookup("/with-its-folder").size == 1
     finally:
         machine.end()
 
 
 def test_the_kernel_hears_what_others_change(cluster: MemoryCluster, there: Machine) -> None:
     here, notices = Machine(cluster, features=k.WANTED & ~k.Feature.HAS_EXPIRE_ONLY), list[bytes]()
-    feed = ChangeFeed(here.client, here.folder._nodes, lambda parts: notices.append(b"".join(parts)))
+    feed = ChangeFeed(here.client, here.filesystem._nodes, lambda parts: notices.append(b"".join(parts)))
 
-    def hear() -> None:
+    def poll() -> None:
         notices.clear()
         while not notices:
-            feed.hear()
+            feed.poll()
 
     try:
-        feed.hear()
+        feed.poll()
         folder = int.from_bytes(here.ask(k.MakeDirectory("heard", 0o755, 0))[:8], "little")
         assert here.ask(k.Lookup("theirs"), folder)[:8] == bytes(8)
         made = there.ask(k.Create("theirs", os.O_RDWR, 0o100644, 0), there.look("heard"))
-        hear()
+        poll()
         wait_until(lambda: any(b"theirs" in notice for notice in notices), 30, "it may have kept that there is none")
         found = here.ask(k.Lookup("theirs"), folder)
         assert int.from_bytes(found[16:24], "little") > 1, "kept for long"
         there.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), int.from_bytes(made[:8], "little"))
-        hear()
+        poll()
         told = here.ask(k.GetAttributes(0, 0), int.from_bytes(found[:8], "little"))
         assert int.from_bytes(told[76:80], "little") == 0o100600
     finally:
@@ -467,7 +491,7 @@ def test_a_file_that_grew_elsewhere_is_cut(here: Machine, there: Machine) -> Non
     handle = here.open(node, os.O_WRONLY | os.O_APPEND)
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 0, 0, 0, 0, 0, 0), node)
     here.close(handle)
-    assert here.client.look("/cut").size == 0
+    assert here.client.lookup("/cut").size == 0
 
 
 def test_a_device_is_kept_with_its_number(here: Machine, there: Machine) -> None:
@@ -490,8 +514,9 @@ def test_a_path_that_is_too_long_is_refused_as_such(here: Machine) -> None:
     node = k.ROOT
     for _ in range(16):
         node = int.from_bytes(here.ask(k.MakeDirectory("d" * 250, 0o755, 0), node)[:8], "little")
-    with pytest.raises(OSError, match=os.strerror(errno.ENAMETOOLONG)):
+    with pytest.raises(errors.InvalidName) as raised:
         here.ask(k.Lookup("d" * 250), node)
+    assert error_number(raised.value) == errno.ENAMETOOLONG
 
 
 def test_a_new_owner_takes_the_privileges_from_all_but_directories(here: Machine) -> None:
@@ -568,7 +593,7 @@ def test_what_was_changed_here_is_told_without_asking(here: Machine, monkeypatch
 def test_who_locks_a_file_sees_what_others_have_written(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dfs.mount.feed.ChangeFeed, "_changed", lambda _feed, _path: iter(()))  # they come too late
+    monkeypatch.setattr(dfs.mount.feed.ChangeFeed, "_changed", lambda *_: iter(()))  # they come too late
     node = here.put("counted", b"1")
     handle, other = here.open(node), there.open(there.look("counted"))
     monkeypatch.setattr(Nodes, "is_current", lambda _nodes, asked_s: asked_s > 0)
@@ -577,7 +602,7 @@ def test_who_locks_a_file_sees_what_others_have_written(
     lock = k.SetLock(other, 1, 0, LOCK_END - 1, k.EXCLUSIVE, 1, is_flock=False, is_waiting=False)
     there.ask(lock, there.look("counted"))
     there.ask(lock._replace(kind=k.UNLOCKED), there.look("counted"))
-    here.folder.handlers[k.SetLock](HEADER._replace(node=node, unique=8), lock._replace(handle=handle))
+    here.filesystem.handlers[k.SetLock](HEADER._replace(node=node, unique=8), lock._replace(handle=handle))
     locked = b"".join(k.reply(8))
     wait_until(lambda: locked in here.told, 30, "it is locked")
     assert b"".join(k.invalidate_inode(node, with_pages=True)) in here.told[: here.told.index(locked)]
@@ -636,12 +661,12 @@ def test_only_files_that_were_made_here_a_moment_ago_pass_the_trash_by(here: Mac
 
 def test_a_listing_that_nobody_waits_for_any_more_keeps_no_nodes(here: Machine) -> None:
     here.client.put(b"", "/listed")
-    count = len(here.folder._nodes)
+    count = len(here.filesystem._nodes)
     listing = k.ReadDirectory(int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little"), 0, 1 << 16, True)
-    answer = here.folder.handlers[k.ReadDirectory](HEADER, listing)
-    assert len(here.folder._nodes) > count
-    here.folder.undo(HEADER, listing, answer)
-    assert len(here.folder._nodes) == count
+    answer = here.filesystem.handlers[k.ReadDirectory](HEADER, listing)
+    assert len(here.filesystem._nodes) > count
+    here.filesystem.undo(HEADER, listing, answer)
+    assert len(here.filesystem._nodes) == count
 
 
 def test_a_commit_that_failed_half_is_made_whole_by_the_next(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -655,7 +680,7 @@ def test_a_commit_that_failed_half_is_made_whole_by_the_next(here: Machine, monk
         return write(*arguments)
 
     monkeypatch.setattr(here.client, "_write_region", once)
-    monkeypatch.setattr(here.client, "_joined", lambda *_: None)  # one call per region
+    monkeypatch.setattr(here.client, "_merge_regions", lambda *_: None)  # one call per region
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 8, 0, 0, 0, 0, 0))
     here.write(handle, b"a", 1)
     here.write(handle, b"bcd", 7)
@@ -669,7 +694,7 @@ def test_a_commit_that_failed_half_is_made_whole_by_the_next(here: Machine, monk
 
 def test_writes_that_lie_close_are_stored_by_one_call(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     content, handle = bytearray(200_000), here.open(here.put("scattered", bytes(200_000)))
-    write, joined, calls = here.client._write, here.client._joined, []
+    write, joined, calls = here.client._write, here.client._merge_regions, []
 
     def counted(*arguments: Any, **named: Any) -> Any:
         calls.append(arguments)
@@ -689,7 +714,7 @@ def test_writes_that_lie_close_are_stored_by_one_call(here: Machine, monkeypatch
         assert here.client.read_file("/scattered")[1] == content
         assert letter != b"x"[0] or len(calls) == 1
         content[5:11] = b"others"
-        monkeypatch.setattr(here.client, "_joined", while_others_write)
+        monkeypatch.setattr(here.client, "_merge_regions", while_others_write)
     here.close(handle)
 
 
@@ -706,7 +731,7 @@ def test_a_folder_ends_in_time_while_the_cluster_is_away(
         raise errors.DeadlineExceeded("no answer")
 
     monkeypatch.setattr(machine.client, "apply", fail)
-    monkeypatch.setattr("dfs.mount.open_files.CLOSING_S", 0.1)
+    monkeypatch.setattr("dfs.mount.open_files.SHUTDOWN_S", 0.1)
     machine.end()
     assert 0 < len(tried) < 12
     assert len(tried) == len(set(tried))
@@ -728,8 +753,8 @@ def test_commits_that_are_due_do_not_pile_up_while_the_cluster_is_away(
         here.write(handle, b"x")
     try:
         for _ in range(50):
-            here.folder.commit_due()
-        assert here.folder._files._background._work_queue.qsize() <= 2 * len(handles)
+            here.filesystem.commit_due()
+        assert here.filesystem._files._background._work_queue.qsize() <= 2 * len(handles)
     finally:
         go_on.set()
 
@@ -774,7 +799,7 @@ def test_nobody_writes_into_a_file_while_the_kernel_gets_its_bytes(
             writer.join(0.3)
             done.append("given")
 
-    monkeypatch.setattr(here.folder._files, "_notify", notify)
+    monkeypatch.setattr(here.filesystem._files, "_notify", notify)
     here.open(node, os.O_RDONLY)
     writer.join()
     assert done == ["given", "written"], "or who reads then would get the older bytes"
@@ -785,11 +810,11 @@ def test_the_kernel_asks_each_time_for_the_size_of_a_file_that_others_changed_an
 ) -> None:
     node = here.put("told", b"here")
     handle = here.open(node, os.O_RDONLY)
-    assert not here.folder._nodes.is_asked(node), "the kernel knows what was written through it"
+    assert not here.filesystem._nodes.is_uncached(node), "the kernel knows what was written through it"
     here.close(handle)
     writing = there.open(there.look("told"), os.O_WRONLY)
     there.write(writing, b"there")
     there.close(writing)
     handle = here.open(node, os.O_RDONLY)
-    assert here.folder._nodes.is_asked(node)
+    assert here.filesystem._nodes.is_uncached(node)
     here.close(handle)

@@ -19,11 +19,11 @@ import pytest
 from dfs import acl, errors
 from dfs.client.rpc.masters import Masters
 from dfs.mount import protocol as k
-from dfs.mount.cluster import MountClient
-from dfs.mount.folder import Folder
+from dfs.mount.client import MountClient
+from dfs.mount.filesystem import Filesystem
+from dfs.mount.handover.records import Records, make_memory
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.nodes import Nodes
-from dfs.mount.notes import Notes
-from dfs.mount.records import Records, make_memory
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
@@ -42,15 +42,15 @@ class Server:
     def __init__(self, cluster: MemoryCluster, memory: int | None = None, *, is_async: bool = False) -> None:
         self.cluster = cluster
         self.told: list[bytes] = []  # notices to the kernel
-        self.notes = Notes(memory)
-        self.client = MountClient(cluster.access(), timeout_s=30, notes=self.notes.calls)
-        self.folder = Folder(
+        self.handover = HandoverState(memory)
+        self.client = MountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
+        self.filesystem = Filesystem(
             self.client,
             "/",
             memory_size=1 << 26,
             notify=lambda parts: self.told.append(b"".join(parts)),
             is_async=is_async,
-            notes=self.notes,
+            handover=self.handover,
         )
         self.left = 0
         self.unique = 2
@@ -58,11 +58,11 @@ class Server:
     def ask(self, body: Any, node: int = k.ROOT, *, again: int = 0) -> bytes:
         """Answer a request; `again`: number of one that an earlier server got."""
         self.unique += 2
-        header = HEADER._replace(node=node, unique=again | k.REPEATED if again else self.unique)
-        with self.folder.noting(header, body):
+        header = HEADER._replace(node=node, unique=again | k.RESENT if again else self.unique)
+        with self.filesystem.recording(header, body):
             if again:
-                self.folder.begin_again(header)
-            return b"".join(self.folder.handlers[type(body)](header, body))
+                self.filesystem.prepare_resent(header)
+            return b"".join(self.filesystem.handlers[type(body)](header, body))
 
     def dies(self, monkeypatch: pytest.MonkeyPatch, step: int, body: Any, node: int = k.ROOT) -> bool:
         """Answer a request until the memory is to change for the `step`th time; return whether it came so far."""
@@ -71,7 +71,7 @@ class Server:
         def dying(change: Callable[..., Any]) -> Callable[..., Any]:
             def changed(records: Records, *arguments: Any) -> Any:
                 nonlocal left
-                left -= records is self.notes.records
+                left -= records is self.handover.records
                 if not left:
                     self.left = copy(records)
                     raise Killed
@@ -90,15 +90,16 @@ class Server:
 
     def successor(self) -> Server:
         """Return the next server, when this one has died or else now."""
-        server = Server(self.cluster, self.left or copy(self.notes.records))
+        server = Server(self.cluster, self.left or copy(self.handover.records))
         self.end()
         return server
 
     def end(self) -> None:
         """Commit nothing more, and unlock nothing."""
         self.client.lock_holder._held.clear()
-        self.folder._feed.close()  # else it would ask for changes several times a second, as long as tests run
-        self.folder._files._background.shutdown()
+        self.filesystem._feed.close()  # else it would ask for changes several times a second, as long as tests run
+        self.filesystem._lease.close()
+        self.filesystem._files._background.shutdown()
         self.client.close()
 
     def node(self, name: str) -> int:
@@ -164,6 +165,8 @@ def names(server: Server) -> list[str]:
         (k.Create("new", os.O_RDWR | os.O_EXCL, 0o100644, 0), ["directory", "new", "open", "other"]),
         (k.RemoveDirectory("directory"), ["open", "other"]),
         (k.Unlink("open"), ["directory", "other"]),
+        (k.Rename("other", k.ROOT, "open", 2), ["directory", "open", "other"]),
+        (k.CreateTemporary(os.O_RDWR, 0o100600, 0), ["directory", "open", "other"]),
         (k.Rename("open", k.ROOT, "new", 0), ["directory", "new", "other"]),
         (k.Rename("other", k.ROOT, "open", 0), ["directory", "open"]),
     ],
@@ -195,7 +198,7 @@ def test_a_change_is_made_once_wherever_its_server_dies(
 
 
 def test_what_was_written_is_there_after_the_death_of_a_server(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.mount.notes.WASTE_MAX", 64)
+    monkeypatch.setattr("dfs.mount.handover.state.WASTE_MAX", 64)
     _, handle = first.create("f")
     first.write(handle, b"a" * 1000)
     first.ask(k.Flush(handle))
@@ -213,7 +216,7 @@ def test_what_was_written_is_there_after_the_death_of_a_server(first: Server, mo
     third = second.successor()
     third.ask(k.Flush(handle))
     assert third.client.read_file("/f")[1] == expected
-    assert third.client.look("/f").mode & 0o777 == 0o600
+    assert third.client.lookup("/f").mode & 0o777 == 0o600
     third.ask(k.Release(handle))
     third.end()
 
@@ -228,7 +231,7 @@ def test_what_the_next_server_commits_is_not_of_1970(first: Server, is_committed
     first.write(handle, b"new")
     second = first.successor()
     second.ask(k.Flush(handle))
-    assert second.client.look("/f").mtime_us > 10**15
+    assert second.client.lookup("/f").mtime_us > 10**15
     second.end()
 
 
@@ -247,7 +250,7 @@ def test_attributes_that_come_while_a_server_commits_outlive_its_death(
     def late(*arguments: Any, **options: Any) -> Any:
         apply(*arguments, **options)
         first.ask(k.SetAttributes(k.SET_MODE | k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0o600, 0, 0), node)
-        first.left = copy(first.notes.records)
+        first.left = copy(first.handover.records)
         raise Killed
 
     monkeypatch.setattr(first.client, "apply", late)
@@ -255,7 +258,7 @@ def test_attributes_that_come_while_a_server_commits_outlive_its_death(
         first.ask(k.Flush(handle))
     second = first.successor()
     second.ask(k.Flush(handle))
-    status = second.client.look("/f")
+    status = second.client.lookup("/f")
     assert (status.mode & 0o777, status.mtime_us) == (0o600, 7_000_000)
     second.end()
 
@@ -268,14 +271,14 @@ def test_the_mode_that_an_open_file_got_is_known_after_the_death_of_a_server(fir
     assert int.from_bytes(second.ask(k.GetAttributes(0, 0), node)[76:80], "little") == 0o100600
     second.ask(k.SetAttributes(k.SET_GID, 0, 0, 0, 0, 0, 0, 7), node)  # which looks at the mode
     second.ask(k.Flush(handle))
-    assert second.client.look("/f").mode == 0o100600
+    assert second.client.lookup("/f").mode == 0o100600
     second.end()
 
 
 def test_what_a_failed_commit_left_is_there_after_the_death_of_a_server(
     first: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.notes.WASTE_MAX", 0)
+    monkeypatch.setattr("dfs.mount.handover.state.WASTE_MAX", 0)
     _, handle = first.create("f")
     first.write(handle, b"abc")
 
@@ -351,7 +354,7 @@ def test_a_file_that_could_not_be_deleted_is_whole_after_the_death_of_a_server(
         raise errors.NoQuorum("not now")
 
     with monkeypatch.context() as patch:
-        patch.setattr(first.folder._files._background, "submit", lambda *_: None)  # no thread is free
+        patch.setattr(first.filesystem._files._background, "submit", lambda *_: None)  # no thread is free
         patch.setattr(first.client, "unlink", fail)
         first.write(handle, b"x" * 256 * 1024, 3)
         with pytest.raises(errors.NoQuorum):
@@ -416,7 +419,7 @@ def test_what_is_made_after_the_death_of_a_server_has_the_group_of_its_directory
     first.ask(k.SetAttributes(k.SET_GID | k.SET_MODE, 0, 0, 0, 0, 0o2775, 0, 4242), node)
     second = first.successor()
     second.ask(k.Create("f", os.O_RDWR, 0o100644, 0), node)
-    assert second.client.look("/shared/f").gid == 4242
+    assert second.client.lookup("/shared/f").gid == 4242
     second.end()
 
 
@@ -446,7 +449,7 @@ def test_access_control_lists_hold_after_the_death_of_a_server(first: Server) ->
     first.ask(k.SetXattr(acl.DEFAULT, wanted, 0), node)
     second = first.successor()
     second.ask(k.Create("f", os.O_RDWR, 0o100666, 0o077), node)
-    assert second.client.look("/shared/f").mode & 0o777 == 0o660
+    assert second.client.lookup("/shared/f").mode & 0o777 == 0o660
     third = second.successor()
     assert third.ask(k.GetXattr(acl.DEFAULT, 100), node) == wanted
     third.end()
@@ -458,7 +461,7 @@ def test_what_was_closed_and_not_stored_yet_is_stored_by_the_next_server(cluster
     _, handle = first.create("f")
     first.write(handle, b"closed")
     first.ask(k.Flush(handle))
-    assert not first.client.look("/f").size
+    assert not first.client.lookup("/f").size
     second = first.successor()
     second.ask(k.Release(handle))
     assert second.client.read_file("/f")[1] == b"closed"
@@ -523,7 +526,7 @@ def test_a_line_is_appended_once_though_its_server_died_and_others_moved_the_log
 def test_the_kernel_forgets_which_names_were_absent_when_its_server_died(
     first: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Nodes, "is_followed", lambda *_: True)  # the masters tell what others change
+    monkeypatch.setattr(Nodes, "is_tracked", lambda *_: True)  # the masters tell what others change
     first.ask(k.MakeDirectory("d", 0o755, 0))
     node = first.node("d")
     assert not int.from_bytes(first.ask(k.Lookup("missing"), node)[:8], "little")
@@ -548,7 +551,7 @@ def test_the_next_server_cuts_a_file_that_others_had_made_longer(first: Server) 
 
 def test_the_next_server_knows_a_file_that_the_kernel_had_given_up_and_asked_for_again(first: Server) -> None:
     node, _ = first.create("f")
-    first.folder._nodes.forget(node, 1)  # the file is still being closed
+    first.filesystem._nodes.forget(node, 1)  # the file is still being closed
     again = first.node("f")
     second = first.successor()
     assert second.ask(k.GetAttributes(0, 0), again)
@@ -563,7 +566,7 @@ def test_a_write_that_was_stored_alone_stands_for_no_others(
     def called(masters: Masters, message: m.Message, *arguments: Any, **named: Any) -> tuple[m.Message, bool]:
         if dying and isinstance(message, m.WriteRange):
             server = dying.pop()
-            server.left = copy(server.notes.records)
+            server.left = copy(server.handover.records)
             raise Killed
         return call(masters, message, *arguments, **named)
 
@@ -600,7 +603,7 @@ def test_what_others_wrote_stays_when_a_server_died_while_it_stored_writes_toget
         server = dying.pop()
         if is_stored:
             call(masters, message, *arguments, **named)
-        server.left = copy(server.notes.records)
+        server.left = copy(server.handover.records)
         raise Killed
 
     monkeypatch.setattr(Masters, "call_reporting_resends", called)

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from dfs.errors import NoQuorum
+from dfs import paths
+from dfs.errors import Conflict, NoQuorum
 from dfs.mount import protocol as k
 from tests.integration.test_mount_requests import Machine
 from tests.integration.test_mount_successor import begin
@@ -22,7 +23,7 @@ STEPS = 100
 CHANGES = (
     "_write_region",
     "_write_regions",
-    "_cut",
+    "_truncate",
     "_replace",
     "append_to",
     "set_attributes",
@@ -45,6 +46,10 @@ class History:
         self.elsewhere = Machine(cluster)
         self.node, handle = self.server.create("f")
         self.handles = [handle]
+        self.name = "f"  # its current name, or "" after it was deleted
+        self.path = paths.at_inode(self.server.client.lookup("/f").inode)
+        self.bystanders: dict[str, bytes] = {}  # files that took one of its names
+        self.remote_node = self.elsewhere.look("f")
         self.content = bytearray()
         self.failing = 0.0
         self._let_fail()
@@ -65,6 +70,13 @@ class History:
         self.failing = 0.0
         self.server.end()
         self.elsewhere.end()
+
+    def open(self, flags: int) -> int:
+        """Open the file as through /proc/self/fd; the kernel retries once after ESTALE."""
+        try:
+            return k.node_of(self.server.ask(k.Open(flags), self.node))
+        except Conflict:
+            return k.node_of(self.server.ask(k.Open(flags), self.node))
 
     def resize(self, size: int) -> None:
         self.content = self.content[:size] + bytes(max(0, size - len(self.content)))
@@ -87,7 +99,7 @@ class History:
 
     def append(self, _handle: int) -> None:
         self.failing = 0.0
-        opened = int.from_bytes(self.server.ask(k.Open(os.O_WRONLY | os.O_APPEND), self.node)[:8], "little")
+        opened = self.open(os.O_WRONLY | os.O_APPEND)
         data = self.rng.randbytes(self.rng.randrange(1, 30))
         self.server.write(opened, data)
         self.put(data, len(self.content))
@@ -110,12 +122,13 @@ class History:
 
     def rename(self, _handle: int) -> None:
         self.failing = 0.0
-        self.server.ask(k.Rename("f", k.ROOT, "g", 0))
-        self.server.ask(k.Rename("g", k.ROOT, "f", 0))
+        if self.name:
+            self.server.ask(k.Rename(self.name, k.ROOT, "g", 0))
+            self.server.ask(k.Rename("g", k.ROOT, self.name, 0))
 
     def reopen(self, _handle: int) -> None:
         self.failing = 0.0
-        self.handles.append(int.from_bytes(self.server.ask(k.Open(os.O_RDWR), self.node)[:8], "little"))
+        self.handles.append(self.open(os.O_RDWR))
         if len(self.handles) > 3:
             closed = self.handles.pop(0)
             self.server.ask(k.Flush(closed))
@@ -126,7 +139,7 @@ class History:
             self.server.ask(k.Flush(handle))
         except NoQuorum:
             return
-        assert self.server.client.read_file("/f")[1] == self.content
+        assert self.server.client.read_file(self.path)[1] == self.content
 
     def read(self, handle: int) -> None:
         self.failing = 0.0
@@ -137,7 +150,7 @@ class History:
     def read_elsewhere(self, handle: int) -> None:
         self.failing = 0.0
         self.server.ask(k.Flush(handle))
-        opened = self.elsewhere.open(self.elsewhere.look("f"), os.O_RDONLY)
+        opened = self.elsewhere.open_retrying(self.remote_node, os.O_RDONLY)
         assert self.elsewhere.ask(k.Read(opened, 0, 1 << 22)) == self.content
         self.elsewhere.close(opened)
 
@@ -145,8 +158,8 @@ class History:
         """Let another machine write into the closed file, or cut it; who opens it then sees that."""
         self.failing = 0.0
         self.server.ask(k.Flush(handle))
-        node = self.elsewhere.look("f")
-        opened = self.elsewhere.open(node)
+        node = self.remote_node
+        opened = self.elsewhere.open_retrying(node)
         data, at = self.rng.randbytes(self.rng.choice((7, 50, 100_000))), self.rng.randrange(len(self.content) + 100)
         if self.rng.random() < 0.5:
             self.elsewhere.write(opened, data, at)
@@ -159,8 +172,28 @@ class History:
 
     # --- what happens to them
 
+    def take_name(self, _handle: int) -> None:
+        """Let another client rename or delete the file, and restore or create a different one under its name."""
+        if not self.name:
+            return
+        other, old = self.elsewhere.client, f"/{self.name}"
+        other.snapshots.create("/", "before")
+        self.name = f"moved-{len(self.bystanders)}" if self.rng.random() < 0.8 else ""
+        if self.name:
+            other.rename(old, f"/{self.name}")
+        if self.rng.random() < 0.5:
+            other.snapshots.restore("/", "before", old[1:])
+        else:
+            other.put(b"unrelated", "/new")
+            other.rename("/new", old, overwrite=True)
+        other.snapshots.remove("/", "before")
+        self.bystanders[old] = other.read_file(old)[1]
+        if other.lookup(self.path).path == old:  # restoring an identical file changes nothing
+            self.name = old[1:]
+            del self.bystanders[old]
+
     def replace_server(self, _handle: int) -> None:
-        self.server.folder._files._background.shutdown(
+        self.server.filesystem._files._background.shutdown(
             wait=True
         )  # else a call would be cut off by `end`, not by a kill
         self.server = self.server.successor()
@@ -172,7 +205,7 @@ def test_a_file_holds_what_was_written(cluster: MemoryCluster, seed: int) -> Non
     history = History(cluster, seed)
     steps = [history.write] * 5 + [history.append, history.truncate, history.read] * 2
     steps += [history.punch, history.rename, history.reopen, history.flush, history.read_elsewhere]
-    steps += [history.change_elsewhere]
+    steps += [history.change_elsewhere, history.take_name]
     steps.append(history.replace_server)
     done: list[str] = []
     try:
@@ -183,7 +216,9 @@ def test_a_file_holds_what_was_written(cluster: MemoryCluster, seed: int) -> Non
             step(handle)
         history.failing = 0.0
         history.server.ask(k.Flush(history.handles[0]))
-        assert history.server.client.read_file("/f")[1] == history.content
+        assert history.server.client.read_file(history.path)[1] == history.content
+        for path, content in history.bystanders.items():
+            assert history.server.client.read_file(path)[1] == content, path
     except AssertionError as error:
         raise AssertionError(f"after {done}") from error
     finally:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import threading
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from dfs.errors import ConnectionFailed, ProtocolError
 from dfs.mount import feed, protocol
+from dfs.mount.invalidation import Invalidator
 from dfs.mount.nodes import Nodes
-from dfs.mount.notices import Notices
+from dfs.mount.path_adapter import PathAdapter
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.testing.cluster import wait_until
@@ -46,25 +48,28 @@ def test_the_kernel_asks_for_all_when_nobody_tells_of_changes(
     monkeypatch.setattr(following._has_ended, "wait", lambda _pause_s: following.close())
     following._run()
     wait_until(lambda: NOTICE in notices, 30, "the kernel hears of the name")
-    assert not nodes.is_followed(1e12)
+    assert not nodes.is_tracked(1e12)
 
 
 @pytest.mark.parametrize("path", ["/all", "/all/projects"])
-def test_the_kernel_asks_for_all_when_what_is_mounted_has_another_place(path: str) -> None:
+def test_a_move_of_the_mounted_directory_is_a_gap_before_feature_level_3(path: str) -> None:
     nodes = Nodes(FileStatus("/all/projects", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
-    nodes.refer(nodes.root, "name", FileStatus("name", Kind.FILE, 0, 0, 0, 2, 0, 0, 0))
-    notices = list[bytes]()
-    client: Any = Masters(m.FollowChangesReply(7, 1, (path, "/else"), False))
-    following = feed.ChangeFeed(client, nodes, lambda parts: notices.append(b"".join(parts)))
-    following.hear()
-    following.close()
-    wait_until(lambda: NOTICE in notices, 30, "the kernel hears of the name")
-    assert not nodes.is_followed(0.0)
+    assert translated(nodes, path, "/else").is_gap
+    assert translated(nodes, "/else") == m.FollowChangesReply(7, 1, ("/else",), False)
+
+
+def translated(nodes: Nodes, *paths: str) -> m.FollowChangesReply:
+    unused: Any = SimpleNamespace(call=None)
+    adapter = PathAdapter(unused, unused, None, 1.0, unused)
+    adapter.attach(nodes, lambda: None, has_inodes=False)
+    return adapter.with_inodes(m.FollowChangesReply(7, 1, paths, False))
 
 
 def test_a_slow_call_in_one_directory_delays_no_notice_of_another() -> None:
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
-    parents = [nodes.refer(nodes.root, name, FileStatus(name, Kind.DIRECTORY, 0, 0, 0, 2, 0, 0, 0)) for name in "ab"]
+    parents = [
+        nodes.refer(nodes.root, name, FileStatus(name, Kind.DIRECTORY, 0, 0, 0, ord(name), 0, 0, 0)) for name in "ab"
+    ]
     slow, quick = (b"".join(protocol.invalidate_entry(parent.id, "name")) for parent in parents)
     for parent in parents:
         nodes.refer(parent, "name", FileStatus("name", Kind.FILE, 0, 0, 0, 3, 0, 0, 0))
@@ -75,9 +80,9 @@ def test_a_slow_call_in_one_directory_delays_no_notice_of_another() -> None:
         assert notice != slow or is_answered.wait(30), "the kernel takes it when the slow call is answered"
         notices.append(notice)
 
-    client: Any = Masters(m.FollowChangesReply(7, 1, ("/a/name", "/b/name"), False))
+    client: Any = Masters(m.FollowChangesReply(7, 1, (), False, ((ord("a"), "name", 0), (ord("b"), "name", 0))))
     following = feed.ChangeFeed(client, nodes, notify)
-    hearing = threading.Thread(target=following.hear)
+    hearing = threading.Thread(target=following.poll)
     hearing.start()
     try:
         wait_until(lambda: quick in notices, 10, "the other directory is told of")
@@ -94,7 +99,7 @@ def test_a_change_is_heard_where_it_is_though_a_directory_above_has_the_same_nam
     node = nodes.root
     for inode, name in enumerate("aba", 2):
         parent, node = node, nodes.refer(node, name, FileStatus(name, Kind.DIRECTORY, 0, 0, 0, inode, 0, 0, 0))
-    assert nodes.changed_elsewhere("/a/b/a") == (parent, "a", node)
+    assert translated(nodes, "/a/b/a").inodes == ((parent.inode, "a", node.inode),)
 
 
 def test_the_kernel_hears_of_changes_though_the_machine_gives_no_more_threads(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,7 +107,7 @@ def test_the_kernel_hears_of_changes_though_the_machine_gives_no_more_threads(mo
         raise RuntimeError("can't start new thread")
 
     told = list[bytes]()
-    notices = Notices(lambda parts: told.append(b"".join(parts)))
+    notices = Invalidator(lambda parts: told.append(b"".join(parts)))
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", fail)
         notices.send(protocol.ROOT, protocol.invalidate_entry(protocol.ROOT, "name"))

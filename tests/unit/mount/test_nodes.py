@@ -1,39 +1,57 @@
-"""What the kernel refers to: paths follow renames, numbers are never mixed up, and what is forgotten is gone."""
+"""The node table: one node per inode, stable request paths, and removal with the last reference."""
 
 from __future__ import annotations
+
+import os
 
 import pytest
 
 from dfs.errors import Conflict
+from dfs.mount.handover.records import make_memory
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.nodes import YOUNG_S, Nodes
 from dfs.net.parts import FileStatus, Kind
+from dfs.paths import at_inode
 
 
 def status(inode: int, kind: Kind = Kind.FILE, path: str = "x") -> FileStatus:
     return FileStatus(path, kind, 0, 0, 0, inode, inode, 3, 0)
 
 
-def test_paths_follow_renames_of_the_directories_above() -> None:
+def test_a_request_path_survives_renames_and_removal() -> None:
     nodes = Nodes(status(1, Kind.DIRECTORY, "/mounted"))
-    folder = nodes.refer(nodes.root, "a", status(2, Kind.DIRECTORY))
-    file = nodes.refer(folder, "f", status(3))
-    assert file.path() == "/mounted/a/f"
-    nodes.move(nodes.root, "a", nodes.root, "b", status(2, Kind.DIRECTORY))
-    assert file.path() == "/mounted/b/f"
-    nodes.remove(nodes.root, "b", 0)
-    with pytest.raises(Conflict, match="was deleted"):
-        file.path()
+    directory = nodes.refer(nodes.root, "a", status(2, Kind.DIRECTORY))
+    file = nodes.refer(directory, "f", status(3))
+    assert file.cached_path() == "/mounted/a/f"
+    assert nodes.entry_moved(nodes.root, "a", nodes.root, "b", status(2, Kind.DIRECTORY)) is directory
+    assert file.cached_path() == "/mounted/b/f"
+    nodes.entry_removed(directory, "f")
+    assert (file.path, file.names(), nodes.unlinked) == (at_inode(3), [], {file})
 
 
-def test_another_file_under_the_same_name_is_another_node() -> None:
+def test_there_is_one_node_per_inode() -> None:
     nodes = Nodes(status(1, Kind.DIRECTORY, "/"))
     first = nodes.refer(nodes.root, "f", status(2))
-    assert nodes.refer(nodes.root, "f", status(2)) is first
+    assert nodes.refer(nodes.root, "link", status(2)) is first
     second = nodes.refer(nodes.root, "f", status(3))
     assert second.id != first.id
-    assert second.path() == "/f"
-    with pytest.raises(Conflict):
-        first.path()
+    assert (first.names(), second.names()) == ([(nodes.root, "link")], [(nodes.root, "f")])
+
+
+def test_a_successor_knows_all_names_and_paths() -> None:
+    memory = make_memory()
+    root = status(1, Kind.DIRECTORY, "/")
+    nodes = Nodes(root, HandoverState(memory))
+    snapshots = nodes.refer(nodes.root, ".snapshot", status(9, Kind.DIRECTORY))
+    made = [snapshots, nodes.refer(snapshots, "s", root), *(nodes.refer(nodes.root, name, status(2)) for name in "ab")]
+    made.append(nodes.refer(nodes.root, "twin", status(2), is_unique=False))
+    successor = Nodes(root, HandoverState(memory))
+    os.close(memory)
+    assert len({node.path for node in made}) == 4
+    for node in made:
+        restored = successor[node.id]
+        assert (restored.path, restored.salt) == (node.path, node.salt)
+        assert [name for _, name in restored.names()] == [name for _, name in node.names()]
 
 
 def test_a_node_goes_with_its_last_reference() -> None:
@@ -44,8 +62,8 @@ def test_a_node_goes_with_its_last_reference() -> None:
     assert nodes[file.id] is file
     nodes.forget(file.id, 1)
     assert len(nodes) == 1
-    assert nodes.child(nodes.root, "f") is None
-    with pytest.raises(Conflict, match="given up"):
+    assert not nodes.root.children
+    with pytest.raises(Conflict, match="forgotten"):
         nodes[file.id]
     nodes.forget(nodes.root.id, 5)
     assert nodes[nodes.root.id] is nodes.root
@@ -65,7 +83,7 @@ def test_a_file_is_young_for_an_hour_after_it_was_made_here(monkeypatch: pytest.
     file = nodes.refer(nodes.root, "f", status(7))
     assert not file.is_young
     monkeypatch.setattr("dfs.mount.nodes.time.monotonic", lambda: 1000.0 + YOUNG_S)
-    file.made_s = 1000.0
+    file.created_s = 1000.0
     assert file.is_young
-    file.made_s = 999.0
+    file.created_s = 999.0
     assert not file.is_young

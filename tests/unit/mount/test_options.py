@@ -72,7 +72,8 @@ def test_invalid_option_is_refused(text: str) -> None:
         (errors.ReadOnly("x"), errno.EROFS),
         (errors.StorageCorrupt("x"), errno.EIO),
         (OSError(errno.EXDEV, "x"), errno.EXDEV),
-        (UnicodeEncodeError("utf-8", "\udcff", 0, 1, "a name that is no text"), errno.EILSEQ),
+        (errors.InvalidName("too long"), errno.ENAMETOOLONG),
+        (errors.LimitExceeded("too many links", links="full"), errno.EMLINK),
         (ValueError("a bug"), errno.EIO),
     ],
 )

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from dfs.mount.records import LARGE_SIZE, MEMORY_SIZE, Records, make_memory
+from dfs.mount.handover.records import LARGE_SIZE, MEMORY_SIZE, Records, make_memory
 
 WRITER = """
 import sys
-from dfs.mount.records import Records
+from dfs.mount.handover.records import Records
 records = Records(int(sys.argv[1]))
 kept = records.found[0].place
 print(flush=True)
@@ -63,7 +63,7 @@ def test_memory_does_not_grow_with_what_was_dropped(memory: int) -> None:
 
 
 def test_memory_is_given_back_when_much_is_dropped(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.mount.records.SPARE_SIZE", 0)
+    monkeypatch.setattr("dfs.mount.handover.records.SPARE_SIZE", 0)
     records = Records(memory)
     place = records.put(1, 0, 0, b"x" * (1 << 20))
     assert os.fstat(memory).st_blocks * 512 >= 1 << 20

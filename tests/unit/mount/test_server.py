@@ -25,7 +25,7 @@ from dfs.mount import protocol as k
 from dfs.mount.server import THREADS_MAX, Server, is_ending
 from dfs.testing.cluster import wait_until
 
-LOOKUP, OPEN, FORGET, UNLINK, LINK, FLUSH, INTERRUPT, UNKNOWN = 1, 14, 2, 10, 13, 25, 36, 4000
+LOOKUP, OPEN, FORGET, UNLINK, FLUSH, INTERRUPT, UNKNOWN = 1, 14, 2, 10, 25, 36, 4000
 
 
 def request(kind: int, unique: int, body: bytes = b"", *, thread: int = 0) -> bytes:
@@ -46,16 +46,16 @@ class Kernel:
             k.Lookup: self.look_up,
             k.Open: self.wait,
         }
-        self.folder: Any = SimpleNamespace(
+        self.filesystem: Any = SimpleNamespace(
             handlers=self.handlers,
             forget=self.forgotten.append,
-            noting=lambda _header, _body: contextlib.nullcontext(0),
+            recording=lambda _header, _body: contextlib.nullcontext(0),
             undo=lambda _header, body, _answer: self.undone.append(body),
             interrupt=lambda _unique: None,
             commit_due=lambda: None,
             close=lambda: None,
         )
-        self.server = Server(theirs.fileno(), self.folder)
+        self.server = Server(theirs.fileno(), self.filesystem)
         self.server.start()
         self.thread = threading.Thread(target=self.server.run)
         self.thread.start()
@@ -66,8 +66,6 @@ class Kernel:
                 raise NotFound("there is none")
             case "bug":
                 raise ValueError("a bug")
-            case "no text":
-                return ("\udcff".encode(),)
             case name:
                 return (name.encode(), b"!")
 
@@ -122,12 +120,8 @@ def test_every_request_is_answered_whatever_its_handler_does(kernel: Kernel) -> 
     assert kernel.answer() == (2, errno.ENOENT, b"")
     kernel.send(request(LOOKUP, 3, b"bug\0"))
     assert kernel.answer() == (3, errno.EIO, b"")
-    kernel.send(request(LOOKUP, 7, b"no text\0"))
-    assert kernel.answer() == (7, errno.EILSEQ, b"")
     kernel.send(request(UNKNOWN, 4))
     assert kernel.answer() == (4, errno.ENOSYS, b"")
-    kernel.send(request(LINK, 5, bytes(8) + b"name\0"))
-    assert kernel.answer() == (5, errno.EPERM, b"")
     kernel.send(request(LOOKUP, 6, b"no end"))
     assert kernel.answer() == (6, errno.EIO, b"")
 
@@ -209,7 +203,7 @@ def test_a_thread_goes_on_after_a_bug(kernel: Kernel) -> None:
         raise ValueError("a bug")
 
     kernel.ours.settimeout(5)
-    kernel.folder.forget = kernel.folder.noting = fail
+    kernel.filesystem.forget = kernel.filesystem.recording = fail
     kernel.send(request(FORGET, 1, bytes(8)))
     kernel.send(request(UNLINK, 2, b"name\0"))
     assert kernel.answer() == (2, errno.EIO, b"")

@@ -47,7 +47,7 @@ class Region(NamedTuple):
                 yield Region(found[0].offset, found)
 
 
-def close_ones(regions: Iterable[Region]) -> Iterator[list[Region]]:
+def group_nearby(regions: Iterable[Region]) -> Iterator[list[Region]]:
     """Yield regions in order, together those that one call may store with the bytes that lie between them."""
     found: list[Region] = []
     for region in regions:
@@ -66,16 +66,16 @@ def close_ones(regions: Iterable[Region]) -> Iterator[list[Region]]:
         yield found
 
 
-class Changes:
+class DirtyRanges:
     """Changes of a file of `size` bytes. The caller locks; parts that were given are valid until the next change."""
 
     def __init__(self, size: int) -> None:
         self._older_size = size
         self.kept = size  # so many bytes from the start are those of the older content, where nothing was written
         self.size = size
-        self.cut_to = math.inf  # the least size to which the file was cut
+        self.min_size = math.inf  # the least size to which the file was cut
         self.written = 0  # bytes held in memory
-        self.is_changed = False
+        self.is_dirty = False
         self._starts: list[int] = []  # of the runs, which are in order and do not overlap
         self._runs: list[bytearray] = []
 
@@ -85,7 +85,7 @@ class Changes:
         """Put bytes over what is at `offset`; the file grows when they reach over its end."""
         if not data:
             return
-        end, self.is_changed = offset + len(data), True
+        end, self.is_dirty = offset + len(data), True
         self.size = max(self.size, end)
         index = bisect_right(self._starts, offset) - 1
         if index >= 0 and offset <= self._starts[index] + len(self._runs[index]):  # it overlaps a run, or goes on there
@@ -119,9 +119,9 @@ class Changes:
         """Cut the file to a size, or make it longer with zeros."""
         if size == self.size:
             return
-        self.is_changed = True
+        self.is_dirty = True
         if size < self.size:
-            self.cut_to = min(self.cut_to, size)
+            self.min_size = min(self.min_size, size)
         self.size, self.kept = size, min(self.kept, size)
         while self._starts and self._starts[-1] >= size:
             self._starts.pop()
@@ -130,16 +130,16 @@ class Changes:
             del self._runs[-1][-surplus:]
             self.written -= surplus
 
-    def add(self, newer: Changes) -> None:
+    def add(self, newer: DirtyRanges) -> None:
         """Take over changes that were made upon these."""
         self._runs = [bytearray(run) for run in self._runs]  # views of the old ones may be in use, which forbids growth
         self.truncate(min(self.size, newer.kept))
         self.truncate(newer.size)
         for start, run in zip(newer._starts, newer._runs, strict=True):
             self.write(start, run)
-        self.is_changed |= newer.is_changed
+        self.is_dirty |= newer.is_dirty
 
-    def go_on_upon(self, older_size: int) -> None:
+    def rebase(self, older_size: int) -> None:
         """Let the older content have another size: somebody else has made it longer or shorter."""
         if self.kept == self._older_size:  # nothing of it was cut here
             end = self._starts[-1] + len(self._runs[-1]) if self._starts else 0

@@ -6,12 +6,12 @@ import random
 
 import pytest
 
-from dfs.mount.changes import Changes
+from dfs.mount.dirty_ranges import DirtyRanges
 
 SEEDS = 300
 
 
-def read(layers: list[Changes], older: bytes, start: int, length: int) -> bytes:
+def read(layers: list[DirtyRanges], older: bytes, start: int, length: int) -> bytes:
     """Read as an open file does: the newest changes first, what they leave from below."""
     found = bytearray(max(0, min(length, layers[-1].size - start)))
     wanted = [(start, len(found))]
@@ -22,7 +22,7 @@ def read(layers: list[Changes], older: bytes, start: int, length: int) -> bytes:
     return bytes(found)
 
 
-def stored(changes: Changes, older: bytes) -> bytes:
+def stored(changes: DirtyRanges, older: bytes) -> bytes:
     """Store the regions as a commit does."""
     content = bytearray(older[: changes.kept])
     end = -1
@@ -40,7 +40,7 @@ def test_random_changes_are_those_of_a_plain_array(part: int) -> None:
     for seed in range(part * SEEDS, (part + 1) * SEEDS):
         chance = random.Random(seed)
         older = chance.randbytes(chance.randrange(60))
-        model, layers = bytearray(older), [Changes(len(older))]
+        model, layers = bytearray(older), [DirtyRanges(len(older))]
         for _ in range(chance.randrange(1, 25)):
             top, choice, offset = layers[-1], chance.random(), chance.randrange(80)
             if choice < 0.6:
@@ -53,7 +53,7 @@ def test_random_changes_are_those_of_a_plain_array(part: int) -> None:
                 del model[offset:]
                 model += bytes(offset - len(model))
             elif len(layers) == 1:
-                layers.append(Changes(top.size))  # a commit begins,
+                layers.append(DirtyRanges(top.size))  # a commit begins,
             else:
                 layers[0].add(layers.pop())  # and fails
             start = chance.randrange(90)
@@ -65,15 +65,15 @@ def test_random_changes_are_those_of_a_plain_array(part: int) -> None:
 
 
 def test_nothing_changed_stores_nothing() -> None:
-    changes = Changes(100)
+    changes = DirtyRanges(100)
     changes.write(5, b"")
     changes.truncate(100)
-    assert not changes.is_changed
+    assert not changes.is_dirty
     assert not list(changes.regions())
 
 
 def test_bytes_written_one_after_the_other_are_one_region() -> None:
-    changes = Changes(0)
+    changes = DirtyRanges(0)
     for offset in range(0, 100, 10):
         changes.write(offset, b"x" * 10)
     (region,) = changes.regions()
@@ -81,7 +81,7 @@ def test_bytes_written_one_after_the_other_are_one_region() -> None:
 
 
 def test_changes_grow_also_while_a_failed_commit_still_looks_at_them() -> None:
-    frozen, newer = Changes(0), Changes(3)
+    frozen, newer = DirtyRanges(0), DirtyRanges(3)
     frozen.write(0, b"abc")
     (region,) = frozen.regions()
     newer.write(3, b"def")

@@ -16,22 +16,22 @@ from dfs.log import get_logger
 SENDERS_MAX: Final = 8  # directories whose notices are under way; those of more wait
 WAITING_MAX: Final = 10_000  # notices that wait; whoever has another one sends it and waits itself
 
-Notice = list[bytes | bytearray | memoryview]
+Notification = list[bytes | bytearray | memoryview]
 log = get_logger(__name__)
 
 
-class Notices:
+class Invalidator:
     """Thread-safe."""
 
-    def __init__(self, notify: Callable[[Notice], None]) -> None:
+    def __init__(self, notify: Callable[[Notification], None]) -> None:
         self._notify = notify
         self._lock = threading.Lock()
-        self._waiting: dict[int, dict[bytes, Notice]] = {}  # by the directories that a thread works for
+        self._waiting: dict[int, dict[bytes, Notification]] = {}  # by the directories that a thread works for
         self._count = 0
         self._is_closed = False
         self._senders = ThreadPoolExecutor(SENDERS_MAX, "dfs-mount-notices")
 
-    def send(self, directory: int, notice: Notice) -> None:
+    def send(self, directory: int, notice: Notification) -> None:
         """Send a notice about a directory soon, and one that waits already only once."""
         with self._lock:
             if self._is_closed:

@@ -16,9 +16,9 @@ import msgspec
 
 from dfs.checksum import Buffer
 from dfs.mount import protocol as k
-from dfs.mount.calls import COMMIT, CallNotes
-from dfs.mount.changes import Changes
-from dfs.mount.records import Record, Records, make_memory
+from dfs.mount.dirty_ranges import DirtyRanges
+from dfs.mount.handover.calls import COMMIT, CallJournal
+from dfs.mount.handover.records import Record, Records, make_memory
 from dfs.mount.truncation import Layout
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
@@ -44,24 +44,36 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class FolderNote(msgspec.Struct, array_like=True):
-    """What was asked of the cluster when the folder was mounted, and the features negotiated with the kernel."""
+    """What the first daemon learned from the cluster, and the features negotiated with the kernel."""
 
     root: FileStatus
     chunk_size: int
     # Earlier releases did not record them. Only a kernel with HAS_RESEND allows a handover, and it has the others too.
     features: int = k.WANTED.value
+    has_inodes: bool = False  # the cluster accepts inode paths
+
+
+class Orphan(msgspec.Struct, array_like=True):
+    """A deleted open file that a daemon of an earlier release held in memory. `located`: an encoded `LocateReply`."""
+
+    status: FileStatus
+    located: bytes
 
 
 class NodeNote(msgspec.Struct, array_like=True):
-    """`parent` 0: the name is gone."""
+    """The persistent fields of `dfs.mount.nodes.Node`. `parent` is a node ID, or 0."""
 
     parent: int
     name: str
     kind: Kind
     inode: int
     salt: int
-    place: str = ""  # where others have moved it
-    seen: tuple[str, tuple[int, ...]] | None = None  # what `Node.trace` was when another file came to its place
+    place: str = ""  # written by earlier releases: the path to which another client has moved it
+    seen: tuple[str, tuple[int, ...]] | None = None
+    aliases: tuple[tuple[int, str], ...] = ()
+    path: str = ""  # of a twin or a node in a snapshot
+    copy_inode: int = 0
+    orphan: Orphan | None = None
 
 
 class HandleNote(msgspec.Struct, array_like=True):
@@ -85,8 +97,7 @@ class LockOwnerNote(msgspec.Struct, array_like=True):
 
 
 class FileState(msgspec.Struct, array_like=True):
-    """`located`: where the bytes of a deleted file are. `record`: name and number of the record that is being appended
-    to the tail of a file. `tried_size`, `emptied`, `is_cut_refused`: as for `MountClient.apply`."""
+    """The persistent fields of `dfs.mount.content.Content`. Only earlier releases set `is_deleted` and `located`."""
 
     status: FileStatus
     new: NewAttributes
@@ -97,26 +108,27 @@ class FileState(msgspec.Struct, array_like=True):
     tried_size: int = 0
     emptied: Layout | None = None
     is_cut_refused: bool = False
+    mtime_rest_ns: int = 0
 
 
-class FoundFile(NamedTuple):
-    """An open file with changes, as an earlier server left it. `sending`: what was being committed."""
+class RecoveredFile(NamedTuple):
+    """An open file as the previous daemon left it. See `dfs.mount.content` for the layers."""
 
     state: FileState
-    sending: Changes | None
-    changes: Changes
+    frozen: DirtyRanges | None
+    dirty: DirtyRanges
     appended: bytes
-    appended_first: int  # so many bytes of it were on their way
+    replayed_size: int  # bytes of `appended` that were being committed
     records: list[Record]
 
 
-class FileNotes:
+class FileJournal:
     """What is noted of one open file while it has changes. The caller locks. `tell` returns its present state."""
 
-    def __init__(self, records: Records, node: int, tell: Callable[[], FileState]) -> None:
+    def __init__(self, records: Records, node: int, get_state: Callable[[], FileState]) -> None:
         self._records = records
         self._node = node
-        self._tell = tell
+        self._get_state = get_state
         self._state: int | None = None  # the place of its record, as all below
         self._settled = 0
         self._changes: list[int] = []
@@ -127,7 +139,7 @@ class FileNotes:
         self._has_whole = False  # whether those that came later were noted anew
         self._answered: list[int] = []  # lines that were appended, whose programs may still wait for an answer
 
-    def take_over(self, records: Iterable[Record]) -> None:
+    def resume(self, records: Iterable[Record]) -> None:
         """Go on from the records of an earlier server."""
         for record in records:
             if record.kind == STATE:
@@ -140,20 +152,23 @@ class FileNotes:
                 self._changes.append(record.place)
                 self._size += len(record.body)
 
-    def note(self) -> None:
+    def save_state(self) -> None:
         """Note the state of the file, which must be done before its first change."""
         if self._state is None and not self._mark:
             self._settled = self._records.mark()
-        before, self._state = self._state, self._records.put(STATE, self._node, self._settled, _encode(self._tell()))
+        before, self._state = (
+            self._state,
+            self._records.put(STATE, self._node, self._settled, _encode(self._get_state())),
+        )
         if before is not None:
             self._records.drop([before])
 
-    def note_again(self) -> None:
+    def refresh_state(self) -> None:
         """Note what others have made of the file, if its state is noted: the next changes are made upon that."""
         if self._state is not None:
-            self.note()
+            self.save_state()
 
-    def write(self, offset: int, data: Buffer, changes: Changes) -> None:
+    def write(self, offset: int, data: Buffer, changes: DirtyRanges) -> None:
         """Note bytes that were written; `changes` has them already."""
         if offset == self._run_end and self._records.extend(self._changes[-1], data):
             self._size += len(data)
@@ -163,7 +178,7 @@ class FileNotes:
         if self._size > 2 * changes.written + WASTE_MAX:
             self.replace(changes)
 
-    def cut(self, size: int) -> None:
+    def truncate(self, size: int) -> None:
         self._add(CUT, size)
 
     def append(self, request: int, data: Buffer) -> None:
@@ -171,15 +186,15 @@ class FileNotes:
 
     def _add(self, kind: int, extra: int, data: Buffer = b"", room: int = 0) -> None:
         if self._state is None:
-            self.note()
+            self.save_state()
         self._run_end = -1
         self._changes.append(self._records.put(kind, self._node, extra, data, room=room))
         self._size += len(data)
 
-    def replace(self, changes: Changes) -> None:
+    def replace(self, changes: DirtyRanges) -> None:
         """Note all changes anew, but for those that are being committed."""
         if self._state is None:
-            self.note()
+            self.save_state()
         runs = changes.runs()
         head = _encode((changes.kept, changes.size, [(start, len(run)) for start, run in runs]))
         place = self._records.put(0, self._node, len(head), head, room=changes.written)
@@ -192,10 +207,10 @@ class FileNotes:
 
     # --- committing -----------------------------------------------------------------------------------------
 
-    def begin_sending(self) -> None:
+    def begin_commit(self) -> None:
         """Note that all changes so far are being committed."""
         if self._state is None:
-            self.note()
+            self.save_state()
         self._mark, self._run_end = self._records.mark(), -1
         self._sending, self._changes = [*self._changes, self._records.put(SENDING, self._node, self._mark)], []
         self._size, self._has_whole = 0, False
@@ -205,7 +220,7 @@ class FileNotes:
         """The key of the calls that the present commit makes."""
         return self._mark | COMMIT
 
-    def give_up_sending(self, changes: Changes | None = None) -> None:
+    def abort_commit(self, changes: DirtyRanges | None = None) -> None:
         """Note that the commit failed: its changes wait as before, and are `changes` with those that came later."""
         if not self._mark:
             return
@@ -217,13 +232,13 @@ class FileNotes:
             self._records.drop([self._sending.pop()])
         self._changes, self._sending, self._mark, self._run_end = [*self._sending, *self._changes], [], 0, -1
 
-    def settle(self, *, keeps_lines: bool = False) -> None:
-        """Note that the commit has happened. `keeps_lines`: it must still be known which lines were appended."""
+    def end_commit(self, *, keeps_appends: bool = False) -> None:
+        """Note that the commit has happened. `keeps_appends`: it must still be known which lines were appended."""
         self._settled = max(self._mark, self._settled)
-        self.note()
+        self.save_state()
         sent, self._sending, self._mark = self._sending, [], 0
-        self._records.drop(self._answered if keeps_lines else sent)
-        if keeps_lines:
+        self._records.drop(self._answered if keeps_appends else sent)
+        if keeps_appends:
             self._answered = sent
 
     def close(self) -> None:
@@ -233,7 +248,7 @@ class FileNotes:
         self._state, self._sending, self._changes, self._answered, self._mark = None, [], [], [], 0
 
 
-class Notes:
+class HandoverState:
     """Thread-safe, but for what is found, which is asked for once, before anything else."""
 
     def __init__(self, fd: int | None = None) -> None:
@@ -244,7 +259,7 @@ class Notes:
             os.close(memory)
         found = sorted(self.records.found, key=attrgetter("number"))
         self.records.found = []
-        self.calls = CallNotes(self.records, found)
+        self.calls = CallJournal(self.records, found)
         self._found: defaultdict[int, list[Record]] = defaultdict(list)
         for record in found:
             self._found[record.kind].append(record)
@@ -262,20 +277,19 @@ class Notes:
 
     # --- the folder and its nodes -----------------------------------------------------------------------------
 
-    def folder(self) -> FolderNote | None:
-        """Return what an earlier server has asked of the cluster."""
+    def mount_info(self) -> FolderNote | None:
+        """Return what the previous daemon recorded about the mount, or None in the first daemon."""
         return next((_decode_folder(record.body) for record in self._latest(FOLDER)), None)
 
-    def note_folder(self, root: FileStatus, chunk_size: int, features: k.Feature) -> FolderNote:
-        note = FolderNote(root, chunk_size, features.value)
-        self.records.put(FOLDER, 0, 0, _encode(note))
-        return note
+    def save_mount_info(self, info: FolderNote) -> None:
+        """Record the mount's description. The latest record counts."""
+        self.records.put(FOLDER, 0, 0, _encode(info))
 
     def lock_holder(self) -> bytes | None:
         """Return the name under which an earlier server has taken locks."""
         return next((bytes(record.body) for record in self._latest(LOCKS)), None)
 
-    def note_lock_holder(self, name: bytes) -> None:
+    def save_lock_holder(self, name: bytes) -> None:
         """Note the name under which locks are taken, when it is another one."""
         if name != self._lock_holder:
             before, self._lock_holder = self._lock_holder_at, name
@@ -287,7 +301,7 @@ class Notes:
         """Yield the lock owners of each handle."""
         return ((record, _decode_lock_owner(record.body)) for record in self._found.pop(LOCK_OWNER, ()))
 
-    def note_lock_owner(self, handle: int, owner: LockOwnerNote) -> int:
+    def save_lock_owner(self, handle: int, owner: LockOwnerNote) -> int:
         """Record that an owner locks through a handle; return the place."""
         return self.records.put(LOCK_OWNER, handle, 0, _encode(owner))
 
@@ -295,7 +309,7 @@ class Notes:
         """Yield the nodes that the kernel refers to."""
         return ((record, _decode_node(record.body)) for record in self._latest(NODE))
 
-    def note_node(self, number: int, references: int, node: NodeNote, before: int | None = None) -> int:
+    def save_node(self, number: int, references: int, node: NodeNote, before: int | None = None) -> int:
         """Note a node, in the place of an earlier record; return the place."""
         place = self.records.put(NODE, number, references, _encode(node))
         if before is not None:
@@ -308,28 +322,32 @@ class Notes:
             (record, bytes(record.body).decode("utf-8", "surrogateescape")) for record in self._found.pop(ABSENT, ())
         )
 
-    def note_absent(self, directory: int, name: str) -> int:
+    def save_absent(self, directory: int, name: str) -> int:
         """Note that the kernel keeps a name of a directory as absent; return the place."""
         return self.records.put(ABSENT, directory, 0, name.encode("utf-8", "surrogateescape"))
 
     # --- open files -------------------------------------------------------------------------------------------
 
+    def new_handle(self) -> int:
+        """Return a file or directory handle that no daemon of this mount has used."""
+        return self.records.mark()
+
     def handles(self) -> Iterator[tuple[Record, HandleNote]]:
         """Yield the open files and directories."""
         return ((record, _decode_handle(record.body)) for record in self._latest(HANDLE))
 
-    def note_handle(self, number: int, request: int, handle: HandleNote, before: int | None = None) -> int:
+    def save_handle(self, number: int, request: int, handle: HandleNote, before: int | None = None) -> int:
         """Note a handle, in the place of an earlier record; return the place."""
-        place = self.records.put(HANDLE, number, request & ~k.REPEATED, _encode(handle))
+        place = self.records.put(HANDLE, number, request & ~k.RESENT, _encode(handle))
         if before is not None:
             self.records.drop([before])
         return place
 
-    def file(self, node: int, tell: Callable[[], FileState]) -> FileNotes:
+    def file(self, node: int, get_state: Callable[[], FileState]) -> FileJournal:
         """Return the notes of a file that is opened."""
-        return FileNotes(self.records, node, tell)
+        return FileJournal(self.records, node, get_state)
 
-    def files(self) -> dict[int, FoundFile]:
+    def files(self) -> dict[int, RecoveredFile]:
         """Return the open files with changes, by node."""
         states = {record.key: record for record in self._latest(STATE)}
         changes: defaultdict[int, list[Record]] = defaultdict(list)
@@ -342,16 +360,16 @@ class Notes:
         return {node: _found_file(state, changes[node]) for node, state in states.items()}
 
 
-def _found_file(state: Record, records: list[Record]) -> FoundFile:
+def _found_file(state: Record, records: list[Record]) -> RecoveredFile:
     """Return a file as its records tell it, which are in order."""
     known = _decode_state(state.body)
-    changes, sending = Changes(known.status.size), None
+    changes, sending = DirtyRanges(known.status.size), None
     appended, appended_first = bytearray(), 0
     for record in records:
         if record.kind == SENDING:
             appended_first = len(appended)
-            if changes.is_changed:
-                sending, changes = changes, Changes(changes.size)
+            if changes.is_dirty:
+                sending, changes = changes, DirtyRanges(changes.size)
         elif record.kind == WRITTEN:
             changes.write(record.extra, record.body)
         elif record.kind == CUT:
@@ -362,11 +380,11 @@ def _found_file(state: Record, records: list[Record]) -> FoundFile:
             appended += record.body
         else:
             appended.clear()
-            changes = _whole(Changes(known.status.size if sending is None else sending.size), record)
-    return FoundFile(known, sending, changes, bytes(appended), appended_first, [state, *records])
+            changes = _whole(DirtyRanges(known.status.size if sending is None else sending.size), record)
+    return RecoveredFile(known, sending, changes, bytes(appended), appended_first, [state, *records])
 
 
-def _whole(changes: Changes, record: Record) -> Changes:
+def _whole(changes: DirtyRanges, record: Record) -> DirtyRanges:
     """Return all changes that a record tells."""
     kept, size, runs = msgspec.msgpack.decode(record.body[: record.extra])
     changes.truncate(kept)

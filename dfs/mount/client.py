@@ -1,0 +1,475 @@
+"""The cluster operations that a mount needs beyond `DfsClient`, above all the commit of a file's dirty ranges."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import io
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final, NamedTuple, Self, TypeVar
+
+from msgspec.structs import replace
+
+from dfs import errors
+from dfs.client import ClusterAccess, DfsClient
+from dfs.client.appender import Appender
+from dfs.client.locks import LockHolder
+from dfs.client.open_file import DfsFile
+from dfs.client.parallel import Cancellation
+from dfs.client.rpc.masters import Masters
+from dfs.client.servers import room
+from dfs.client.write.sources import opened
+from dfs.client.write.upload import NO_CALL
+from dfs.clock import Deadline
+from dfs.mount.dirty_ranges import DirtyRanges, Part, Range, Region, group_nearby
+from dfs.mount.handover.calls import CallJournal
+from dfs.mount.handover.state import Orphan
+from dfs.mount.path_adapter import PathAdapter
+from dfs.mount.status import GONE, growing, with_mtime
+from dfs.mount.truncation import Erase, Extent, Layout, resolve
+from dfs.net import messages as m
+from dfs.net.blocking import expect
+from dfs.net.parts import HOLE_NUMBER, FileLock, FileStatus, NewAttributes, NewChunk, NewExtent
+
+CONFLICTS_MAX: Final = 50  # retries of one commit; each conflict means that another client has made progress
+GAP_SIZE_MAX: Final = 64 * 1024  # a run of zeros up to this size is stored as data, not as a hole
+INODES_MAX: Final = 20_000_000  # the capacity to report if the masters do not tell theirs
+T = TypeVar("T", bound=m.Message)
+
+
+def status_of(reader: DfsFile) -> FileStatus:
+    """Return the status of a file when it was opened; a `GrowingStatus` if it has records in an open tail."""
+    return growing(reader.status) if reader._sealed_size < reader.size else reader.status
+
+
+def _extents_of(reply: m.LocateReply) -> tuple[Extent, ...]:
+    return tuple(Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in reply.extents)
+
+
+class Committed(NamedTuple):
+    """The result of a commit. `is_alone`: no other client has changed the file since the commit's base version."""
+
+    status: FileStatus
+    is_alone: bool
+
+
+class Space(NamedTuple):
+    """Capacity and free space, in bytes of file content and in inodes."""
+
+    size: int
+    free_size: int
+    inodes: int
+    free_inodes: int
+
+
+class _Target(NamedTuple):
+    """The file that a commit changes. `mtime_ns` is the time of the last write; 0 means the time of the commit."""
+
+    path: str
+    chunk_size: int = 0
+    mtime_ns: int = 0
+
+    def mtime_after(self, base: FileStatus) -> int:
+        """Return the mtime for a change of `base`. It must not hide a later write by another client."""
+        return 0 if self.mtime_ns < min(base.mtime_ns, base.ctime_us * 1000) else self.mtime_ns
+
+
+@dataclass(slots=True)
+class _Stored:
+    """Chunks that are stored but not committed, and the extents that they form."""
+
+    chunks: list[NewChunk]
+    extents: list[NewExtent]
+
+
+class _RecordedLocation(Masters):
+    """Answers `Locate` from the reply that is recorded for an orphan."""
+
+    def __init__(self, reply: m.LocateReply) -> None:
+        self._reply = reply
+
+    def call(self, message: m.Message, reply: type[T], _deadline: Deadline, *, is_patient: bool = True) -> T:  # noqa: ARG002
+        known = self._reply
+        if not isinstance(message, m.Locate) or 0 < len(known.extents) <= message.first_extent:
+            raise errors.Conflict(f"{known.status.path!r} was deleted")
+        passed, left = known.extents[: message.first_extent], known.extents[message.first_extent :]
+        offset = known.first_offset + sum(extent.length for extent in passed)
+        return expect(replace(known, first_offset=offset, extents=left), reply)
+
+
+class MountClient(DfsClient):
+    """Thread-safe. Records its mutations in `journal`, and sends all calls through the path `adapter`."""
+
+    def __init__(self, access: ClusterAccess, *, timeout_s: float, journal: CallJournal | None = None) -> None:
+        super().__init__(access, timeout_s=timeout_s)
+        self._journal = journal
+        if journal is not None:
+            self._calls.send = journal.wrap(self._calls.send)
+        self.adapter = PathAdapter(self._masters, self._calls, journal, timeout_s, self._rescue)
+        # The downloads, uploads and appenders of the base class share these two objects.
+        self._masters.call = self.adapter.ask  # type: ignore[method-assign]
+        self._calls.call = self.adapter.change  # type: ignore[method-assign]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def _rescue(self, orphan: Orphan, path: str) -> FileStatus:
+        """Store the committed content of an orphan as a new file."""
+        old = orphan.status
+        new = NewAttributes(old.mode & 0o7777, old.uid, old.gid, old.mtime_us)
+        if not old.size:
+            return self.put(b"", path, overwrite=True, attributes=new)
+        if not orphan.located:
+            raise errors.Conflict(f"{old.path!r} was deleted by another client")
+        reply = expect(m.decode(m.LocateReply.type_code, orphan.located), m.LocateReply)
+        with dataclasses.replace(self._download, _masters=_RecordedLocation(reply)).open(old.path) as file:
+            return self.put(io.BufferedReader(file), path, overwrite=True, attributes=new)
+
+    # --- reads ------------------------------------------------------------------------------------------------
+
+    @property
+    def lock_holder(self) -> LockHolder:
+        """The locks of this client."""
+        return self._locks
+
+    def held_locks(self) -> tuple[FileLock, ...]:
+        """Return the locks that the masters hold for this client."""
+        return self._ask(m.ListLocks(self._locks.id), m.ListLocksReply).locks
+
+    def require_attributes(self) -> None:
+        """Raise `Unsupported` if the cluster is at feature level 1, which stores no modes and owners."""
+        self._require_attributes()
+
+    def lookup(self, path: str) -> FileStatus:
+        """Return a status with the current cluster path, without following a final symbolic link."""
+        reply = self._ask(m.Stat(path, is_itself=True), m.StatReply)
+        return growing(self._download.status(path)) if reply.is_open else reply.status
+
+    def xattrs(self, path: str) -> tuple[tuple[str, bytes], ...]:
+        """Return all extended attributes, without following a final symbolic link."""
+        return self._ask(m.Stat(path, is_itself=True, with_xattrs=True), m.StatReply).status.xattrs
+
+    def list_page(self, path: str, after: str) -> m.ListDirectoryReply:
+        """Return one page of the entries of a directory that follow the name `after`."""
+        return self._ask(m.ListDirectory(path, after, m.LIST_LIMIT_MAX), m.ListDirectoryReply)
+
+    def layout(self, path: str) -> Layout | None:
+        """Return the extents of a file, or None if it has an open tail or more extents than fit in one reply."""
+        reply = self._ask(m.Locate(path, 0, takes_inline=True, knows_holes=True), m.LocateReply)
+        return None if reply.has_more or reply.tail else Layout(reply.status, _extents_of(reply))
+
+    def sealed_layout(self, path: str) -> Layout:
+        """Return all extents of a file, without an open tail. Raise `Conflict` if the file changes meanwhile."""
+        extents: list[Extent] = []
+        version = 0
+        while True:
+            locate = m.Locate(path, len(extents), version, takes_inline=True, knows_holes=True)
+            reply = self._ask(locate, m.LocateReply)
+            extents += _extents_of(reply)
+            version = reply.status.version
+            if not reply.has_more:
+                return Layout(reply.status, tuple(extents))
+
+    def changes_since(self, feed: int, after: int, wait_ms: int, timeout_s: float) -> m.FollowChangesReply:
+        """Wait for changes by other clients after the sequence number `after` of a feed."""
+        message = m.FollowChanges(feed, after, self._calls.session_id, wait_ms)
+        reply = self._masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
+        return self.adapter.with_inodes(reply)
+
+    def space(self, path: str) -> Space:
+        """Return the space for files below a path: that of the cluster, limited by the quotas that apply."""
+        status = self.cluster_status()
+        replication = max(1, self._replication or status.replication)
+        capacity, room_left = room(server for server in status.servers if server.state != "dead")
+        size, free_size = capacity // replication, room_left // replication
+        inodes = status.space.inode_limit or INODES_MAX
+        free_inodes = inodes - (status.space.inode_count or status.space.file_count + status.space.directory_count)
+        with contextlib.suppress(*GONE):  # no quota is known for a released file
+            for quota in self.quotas.effective(path):
+                if quota.stored_size:
+                    limit = quota.stored_size // replication
+                    size, free_size = min(size, limit), min(free_size, limit - quota.stored_size_used // replication)
+                if quota.names:
+                    inodes, free_inodes = min(inodes, quota.names), min(free_inodes, quota.names - quota.names_used)
+        return Space(size, max(0, free_size), inodes, max(0, free_inodes))
+
+    # --- the namespace ----------------------------------------------------------------------------------------
+
+    def create_entry(self, path: str, attributes: NewAttributes, link: bytes = b"") -> FileStatus:
+        """Create an empty file, a special file or a symbolic link to `link`; raise `AlreadyExists`."""
+        return self._change(lambda call: m.CreateFile(call, path, attributes, True, False, link), m.StatReply).status
+
+    def create_unnamed(self, directory: str, attributes: NewAttributes) -> FileStatus:
+        """Create an empty file without a name, under the quotas of a directory."""
+        return self._change(lambda call: m.CreateTemporary(call, directory, attributes), m.StatReply).status
+
+    def add_link(self, source: str, target: str) -> FileStatus:
+        """Create a hard link."""
+        return self._change(lambda call: m.Link(call, source, target), m.StatReply).status
+
+    def swap(self, source: str, target: str) -> FileStatus:
+        """Exchange two entries atomically; return the new status of `target`."""
+        return self._change(lambda call: m.Exchange(call, source, target), m.StatReply).status
+
+    def unlink(self, path: str, young_inode: int = 0) -> None:
+        """Remove a name. With `young_inode`, skip the trash, or raise `Conflict` if the name has another inode."""
+        is_young = bool(young_inode)
+        self._change(lambda call: m.Delete(call, path, skip_trash=is_young, inode=young_inode), m.DeleteReply)
+
+    # --- commits ----------------------------------------------------------------------------------------------
+
+    def apply(
+        self,
+        path: str,
+        base: FileStatus,
+        changes: DirtyRanges,
+        new: NewAttributes,
+        *,
+        mtime_ns: int,
+        chunk_size: int,
+        tried_size: int = 0,
+        emptied: Layout | None = None,
+        is_cut_refused: bool = False,
+    ) -> Committed:
+        """Store and commit `changes` and the attributes `new`, which were made on top of the version `base`.
+
+        Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
+        atomic. Raise `Conflict` if the file no longer exists.
+
+        `tried_size` is the largest size that an earlier, failed attempt may have given the file. If the program has
+        truncated the file since, that excess must be removed again. `emptied` is the version that `changes` truncated
+        to size 0; data stored since then is kept. `is_cut_refused` means that the program got an error for the
+        truncation, which therefore applies only if the file is unchanged.
+        """
+        target = _Target(path, chunk_size, mtime_ns)
+        try:
+            pending = [] if self._journal is None else self._journal.pending  # if any, the previous daemon has checked
+            if not pending and tried_size > changes.min_size:
+                now = self._refreshed(path, base)
+                base = now if now.size <= tried_size else base
+            is_cut = changes.kept < base.size
+            is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
+            done = Committed(base, is_alone=True)
+            whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
+            is_forced = is_cut and emptied is None and not is_cut_refused
+            tries = CONFLICTS_MAX if is_forced else 1
+            try:
+                if not changes.kept:
+                    return self._replace(target, base, changes.regions(), whole, tries)
+                if is_cut:
+                    done = Committed(self._truncate(target, base, changes.kept, tries), is_alone=False)
+            except errors.Conflict:
+                if is_forced:
+                    raise
+                done = Committed(self._refreshed(path, base), is_alone=False)  # another client wrote first
+                if emptied is not None and not changes.kept:
+                    status, is_complete = self._truncate_late(target, emptied, changes, whole)
+                    done = Committed(status, is_alone=False)
+                    if is_complete:
+                        return done
+            for regions in group_nearby(changes.regions()):
+                done = self._write_regions(target, done, regions, changes.kept)
+            if new != NewAttributes():
+                status = self.set_attributes(path, new, follow_symlinks=False, inode=base.inode)
+                done = Committed(status, done.is_alone and status.version == done.status.version)
+            return done
+        except errors.NotFound:
+            raise errors.Conflict(f"{base.path!r} no longer exists, so its changes cannot be committed") from None
+
+    def _truncate_late(
+        self, target: _Target, emptied: Layout, changes: DirtyRanges, new: NewAttributes
+    ) -> tuple[FileStatus, bool]:
+        """Remove the bytes of `emptied` from a file that another client has changed since.
+
+        Return the new status, and whether `changes` and `new` were committed in the same step.
+        """
+        for _ in range(CONFLICTS_MAX):
+            try:
+                now = self.sealed_layout(target.path)
+                plan = resolve(emptied, now)
+                if isinstance(plan, Erase):
+                    return self._erase(target, now.status, plan), False
+                appended = self._read_regions(target, now.status, plan.appended, changes.size)
+                regions = itertools.chain(changes.regions(), appended)
+                return self._replace(target, now.status, regions, new, tries=1).status, True
+            except errors.Conflict:
+                self._refreshed(target.path, emptied.status)
+        raise errors.Conflict(f"{emptied.status.path!r} changes too often to be truncated")
+
+    def _erase(self, target: _Target, status: FileStatus, plan: Erase) -> FileStatus:
+        """Apply `plan` to the version of `status`; raise `Conflict` if the file has another one."""
+        with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
+            for offset, length in plan.holes:
+                status = self.punch_hole(target.path, offset, length, version=status.version)
+            return self._truncate(target, status, plan.size, tries=1) if plan.size < status.size else status
+
+    def _read_regions(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Region]:
+        """Yield a range of the version of `status`, one chunk at a time, as regions that start at `offset`."""
+        file, (start, length) = self.open(target.path), source
+        if file.version != status.version:
+            raise errors.Conflict(f"{status.path!r} changed while it was being truncated")
+        for done in range(0, length, target.chunk_size):
+            data = file.read_at(start + done, min(target.chunk_size, length - done))
+            yield Region(offset + done, [Part(offset + done, len(data), memoryview(data))])
+
+    def _replace(
+        self, target: _Target, base: FileStatus, regions: Iterable[Region], new: NewAttributes, tries: int
+    ) -> Committed:
+        """Replace the content of a file with contiguous regions, atomically."""
+        stored = _Stored([], [])
+        for region in regions:
+            self._store(stored, target, region.parts, base)
+        chunks, extents = tuple(stored.chunks), tuple(stored.extents)
+        message = m.CommitFile(NO_CALL, target.path, chunks, extents, base.replication, overwrite=True, attributes=new)
+
+        def commit(base: FileStatus) -> FileStatus:
+            return self._change(lambda call: replace(message, call=call, version=base.version), m.StatReply).status
+
+        return self._commit(target.path, base, commit, tries)
+
+    def _write_regions(self, target: _Target, done: Committed, regions: list[Region], kept: int) -> Committed:
+        """Write nearby regions: in one call with the bytes between them, unless another client changes the file."""
+        if len(regions) > 1 and done.is_alone:
+            with contextlib.suppress(errors.Conflict):
+                if (replayed := self._replay_write(target, regions)) is not None:
+                    return Committed(replayed, is_alone=True)
+                if (merged := self._merge_regions(target.path, done.status, regions)) is not None:
+                    return self._write(target, done, merged, tries=1)
+            done = Committed(done.status, is_alone=False)
+        for region in regions:
+            done = self._write_region(target, done, region, kept)
+        return done
+
+    def _replay_write(self, target: _Target, regions: list[Region]) -> FileStatus | None:
+        """Replay the previous daemon's merged write of these regions, if any. Others may have overwritten it since."""
+        offset, last = regions[0].offset, regions[-1]
+        length = last.offset + last.length - offset
+        sent = None if self._journal is None else self._journal.pending_write(offset, length)
+        if sent is None:
+            return None
+        return self._change(lambda call: replace(sent, call=call, path=target.path), m.StatReply).status
+
+    def _merge_regions(self, path: str, status: FileStatus, regions: list[Region]) -> Region | None:
+        """Merge regions into one, filling the gaps from the version of `status`. Return None if those are unreadable,
+        which must not prevent the commit."""
+        file = self.open(path)
+        if file.version != status.version:
+            raise errors.Conflict(f"{status.path!r} was changed by another client")
+        ends = [region.offset + region.length for region in regions]
+        gaps = [(end, after.offset - end) for end, after in zip(ends, regions[1:], strict=False)]
+        try:
+            found = file.read_ranges(gaps)
+        except errors.DfsError:
+            return None
+        between = [Part(*gap, memoryview(data)) for gap, data in zip(gaps, found, strict=True)]
+        parts = [part for region in regions for part in region.parts]
+        return Region(regions[0].offset, sorted([*parts, *between], key=lambda part: part.offset))
+
+    def _write_region(self, target: _Target, done: Committed, region: Region, kept: int) -> Committed:
+        """Write one region. Its implicit zeros, which lie beyond `kept`, must not overwrite another client's data."""
+        if not any(part.is_zero for part in region.parts):
+            return self._write(target, done, region)
+        if done.status.size <= kept:
+            try:
+                return self._write(target, done, region, tries=1)
+            except errors.Conflict:
+                done = Committed(self._refreshed(target.path, done.status), is_alone=False)
+        for written in region.written():
+            done = self._write(target, done, written)
+        return self._extend(target, done, region.offset + region.length)
+
+    def _extend(self, target: _Target, done: Committed, size: int) -> Committed:
+        """Extend a file to at least `size` bytes."""
+        for _ in range(CONFLICTS_MAX):
+            if done.status.size >= size:
+                return done
+            try:
+                return Committed(self._truncate(target, done.status, size, tries=1), is_alone=False)
+            except errors.Conflict:
+                done = Committed(self._refreshed(target.path, done.status), is_alone=False)
+        raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
+
+    def _write(self, target: _Target, done: Committed, region: Region, tries: int = CONFLICTS_MAX) -> Committed:
+        """Store one region and commit it with one call."""
+        stored = _Stored([], [])
+        self._store(stored, target, region.parts, done.status)
+        content = target.path, region.offset, tuple(stored.chunks), tuple(stored.extents)
+
+        def commit(base: FileStatus) -> FileStatus:
+            message = m.WriteRange(NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base))
+            return self._change(lambda call: replace(message, call=call), m.StatReply).status
+
+        status, is_alone = self._commit(target.path, done.status, commit, tries)
+        merged = self._merged(target.path, status)
+        return Committed(merged, is_alone and done.is_alone and merged is status)
+
+    def _truncate(self, target: _Target, base: FileStatus, size: int, tries: int = CONFLICTS_MAX) -> FileStatus:
+        def commit(base: FileStatus) -> FileStatus:
+            message = m.Truncate(NO_CALL, target.path, size, base.version, target.mtime_after(base))
+            return self._change(lambda call: replace(message, call=call), m.StatReply).status
+
+        return self._commit(target.path, base, commit, tries).status
+
+    def truncate_version(self, path: str, base: FileStatus, size: int) -> None:
+        """Truncate a file that still has the version of `base`; raise `Conflict` otherwise."""
+        self._truncate(_Target(path), base, size, tries=1)
+
+    def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
+        """Turn a range of a file into a hole."""
+        return self._commit(path, base, lambda now: self.punch_hole(path, offset, length, version=now.version)).status
+
+    def _commit(
+        self, path: str, base: FileStatus, commit: Callable[[FileStatus], FileStatus], tries: int = CONFLICTS_MAX
+    ) -> Committed:
+        """Call `commit` with the file's current version, and retry if another client changes the file first."""
+        for attempt in range(tries):
+            try:
+                return Committed(commit(base), is_alone=not attempt)
+            except errors.Conflict:  # possible with the current version too: a replayed call gets its recorded reply
+                base = self._refreshed(path, base)
+        raise errors.Conflict(f"{base.path!r} changes too often to be written")
+
+    def _refreshed(self, path: str, old: FileStatus) -> FileStatus:
+        """Return the current status of a file; raise `Conflict` if it no longer exists."""
+        now = self.lookup(path)
+        if now.inode != old.inode:
+            raise errors.Conflict(f"{now.path!r} has been replaced by another file")
+        return now
+
+    def append_to(self, path: str, base: FileStatus, data: bytes, mtime_ns: int) -> FileStatus:
+        """Append bytes atomically, as new extents."""
+        mtime_ns = _Target(path, mtime_ns=mtime_ns).mtime_after(base)
+        commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns)
+        return self._merged(path, self._upload.store(opened(data), commit, self._replication, None))
+
+    def appender_to(self, path: str, inode: int, identity: bytes | None = None) -> Appender:
+        """Return an appender of records to an existing file. `identity` continues an earlier appender."""
+        return Appender(
+            self._masters, self._pool, path, timeout_s=self._timeout_s, create=False, identity=identity, inode=inode
+        )
+
+    def _store(self, stored: _Stored, target: _Target, parts: Iterable[Part], base: FileStatus) -> None:
+        """Store consecutive parts in chunks: long ones without copying, short ones concatenated."""
+        short = bytearray()
+
+        def store(data: memoryview | bytearray) -> None:
+            for start in range(0, len(data), target.chunk_size):
+                piece = memoryview(data)[start : start + target.chunk_size]
+                stored.extents.append(NewExtent(len(stored.chunks), 0, len(piece)))
+                stored.chunks.append(self._upload.store_pack(piece, base.path, base.replication, Cancellation()))
+
+        for part in parts:
+            if part.length <= GAP_SIZE_MAX:
+                short += bytes(part.length) if part.data is None else part.data
+                continue
+            if short:
+                store(short)
+                short = bytearray()
+            if part.data is not None:
+                store(part.data)
+            else:
+                stored.extents.append(NewExtent(HOLE_NUMBER, 0, part.length))
+        if short:
+            store(short)

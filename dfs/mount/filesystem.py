@@ -1,0 +1,203 @@
+"""A mounted directory of the cluster: assembles the handlers for all FUSE requests."""
+
+from __future__ import annotations
+
+import struct
+from contextlib import AbstractContextManager, nullcontext
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs.errors import InvalidArgument, NotFound
+from dfs.mount import protocol as k
+from dfs.mount.attributes import AttributeRequests
+from dfs.mount.client import MountClient
+from dfs.mount.content import Content, Memory
+from dfs.mount.feed import ChangeFeed
+from dfs.mount.handover.state import FolderNote, HandoverState
+from dfs.mount.lease import OpenFileLease
+from dfs.mount.locks import LockRequests
+from dfs.mount.names import Handler, Names
+from dfs.mount.nodes import Node, Nodes
+from dfs.mount.open_directories import OpenDirectories
+from dfs.mount.open_files import Notify, OpenFiles
+from dfs.net.parts import Kind
+
+_MUTATING: Final = frozenset(
+    {
+        k.Allocate,
+        k.CopyRange,
+        k.Create,
+        k.CreateTemporary,
+        k.Link,
+        k.MakeDirectory,
+        k.MakeNode,
+        k.MakeSymlink,
+        k.RemoveDirectory,
+        k.RemoveXattr,
+        k.Rename,
+        k.SetAttributes,
+        k.SetXattr,
+        k.Unlink,
+    }
+)
+_NOT_RECORDED: Final = nullcontext(0)
+_ID: Final = struct.Struct("=Q")
+# Requests whose replies reference a node, and those whose replies contain a handle:
+_REFERENCING: Final = (k.Lookup, k.Create, k.CreateTemporary, k.Link, k.MakeDirectory, k.MakeNode, k.MakeSymlink)
+_OPENING: Final = {
+    k.Open: k.Release,
+    k.Create: k.Release,
+    k.CreateTemporary: k.Release,
+    k.OpenDirectory: k.ReleaseDirectory,
+}
+
+
+class Filesystem:
+    """Thread-safe. `handlers` maps the class of a request body to its handler."""
+
+    def __init__(
+        self,
+        client: MountClient,
+        path: str,
+        *,
+        memory_size: int,
+        notify: Notify,
+        is_async: bool = False,
+        handover: HandoverState | None = None,
+        features: k.Feature = k.WANTED,
+    ) -> None:
+        """Raise `NotFound` or `InvalidArgument` unless `path` is a directory of the cluster.
+
+        A successor takes everything from `handover`, including the `features` negotiated by INIT, so it can start
+        while the cluster is unreachable.
+        """
+        handover = handover or HandoverState()
+        inherited = handover.mount_info()
+        info = inherited or _describe(client, path, features)
+        features = k.Feature(info.features)
+        self._calls = handover.calls
+        self._nodes = Nodes(info.root, handover)
+        client.adapter.attach(
+            self._nodes, lambda: handover.save_mount_info(replace(info, has_inodes=True)), has_inodes=info.has_inodes
+        )
+        if inherited is None:
+            handover.save_mount_info(info)
+            client.adapter.keep_open()
+        self._contents: dict[Node, Content] = {}
+        self._feed = ChangeFeed(client, self._nodes, notify)
+        names = Names(client, self._nodes, self._contents, self._feed.expire)
+        self._directories = OpenDirectories(client, self._nodes, names, handover)
+        self._files = OpenFiles(
+            client,
+            self._nodes,
+            names,
+            self._contents,
+            chunk_size=info.chunk_size,
+            memory=Memory(memory_size),
+            notify=notify,
+            handover=handover,
+            is_async=is_async,
+            has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
+        )
+        self._unanswered = self._restore_handles(handover)
+        self._lease = OpenFileLease(client.adapter, self._open_nodes)
+        self._lease.start(is_renewed=inherited is None)
+        if k.Feature.HAS_EXPIRE_ONLY in features:
+            self._feed.start()
+        attributes = AttributeRequests(self._nodes, names, self._files, self._contents)
+        self.handlers: dict[type[k.Body], Handler] = {
+            **names.handlers,
+            **self._directories.handlers,
+            **self._files.handlers,
+            **attributes.handlers,
+        }
+        holder = handover.lock_holder()
+        self._locks = LockRequests(
+            client.lock_holder,
+            self._nodes,
+            notify,
+            self.handlers,
+            self._files.before_lock,
+            contents=self._contents,
+            handover=handover,
+            inherited=None if holder is None else client.held_locks,
+        )
+        self.handlers |= self._locks.handlers
+        client.lock_holder.note = handover.save_lock_holder
+        if holder is not None:
+            client.lock_holder.resume(holder)
+
+    def _restore_handles(self, handover: HandoverState) -> dict[int, int]:
+        """Reopen the previous daemon's handles. Return them by the request that opened each, which may be resent."""
+        files, handles = [], {}
+        for record, note in handover.handles():
+            if (node := self._nodes.get(note.node)) is None:
+                handover.records.drop([record.place])
+                continue
+            handles[record.extra] = record.key
+            if note.status is None:
+                self._directories.restore(node, record, note)
+            else:
+                files.append((node, record, note))
+        self._files.restore(files)
+        return handles
+
+    def _open_nodes(self) -> set[Node]:
+        return {*tuple(self._contents), *self._directories.nodes(), *tuple(self._nodes.unlinked)}
+
+    def recording(self, header: k.Header, body: k.Body) -> AbstractContextManager[int]:
+        """Journal the calls that a request makes until it is answered. Yield how many earlier daemons started it."""
+        if header.unique & k.RESENT:
+            return self._calls.recording(header.unique & ~k.RESENT, is_resent=True)
+        return self._calls.recording(header.unique) if type(body) in _MUTATING else _NOT_RECORDED
+
+    def prepare_resent(self, header: k.Header) -> None:
+        """Close the handle that the previous daemon opened for a request without replying, if any."""
+        if (handle := self._unanswered.pop(header.unique & ~k.RESENT, None)) is not None:
+            self._files.handlers[k.Release](header, k.Release(handle))
+            self._directories.handlers[k.ReleaseDirectory](header, k.ReleaseDirectory(handle))
+
+    def forget(self, body: k.Forget) -> None:
+        """Drop the kernel's references to nodes."""
+        for node_id, count in body.nodes:
+            self._nodes.forget(node_id, count)
+
+    def interrupt(self, unique: int) -> None:
+        """Handle a signal to the process that waits for a request."""
+        self._locks.interrupt(unique)
+
+    def undo(self, header: k.Header, body: k.Body, answer: tuple[bytes | bytearray | memoryview, ...]) -> None:
+        """Release the handle and the references in a reply that was not delivered because the process was killed."""
+        if type(body) in _OPENING:
+            (handle,) = _ID.unpack_from(answer[-1])
+            release = _OPENING[type(body)]
+            self.handlers[release](header, release(handle))
+        if isinstance(body, _REFERENCING):
+            self._nodes.forget(_ID.unpack_from(answer[0])[0], 1)
+        if isinstance(body, k.ReadDirectory) and body.is_plus:
+            for entry in answer:
+                self._nodes.forget(_ID.unpack_from(entry)[0], 1)
+
+    def commit_due(self) -> None:
+        """Start background commits of old dirty data."""
+        self._files.commit_due()
+
+    def close(self) -> None:
+        """Commit all dirty data, and stop the background threads."""
+        self._feed.close()
+        try:
+            self._files.close()
+        finally:
+            self._lease.close()
+
+
+def _describe(client: MountClient, path: str, features: k.Feature) -> FolderNote:
+    """Ask the cluster for what a new mount needs to know."""
+    try:
+        root = client.lookup(path)
+    except NotFound as error:
+        raise NotFound(f"{error.message} in the cluster; create it with `dfs mkdir -p`") from None
+    if root.kind is not Kind.DIRECTORY:
+        raise InvalidArgument(f"{path!r} is a file; only a directory can be mounted")
+    return FolderNote(root, client.cluster_status().chunk_size, features.value)

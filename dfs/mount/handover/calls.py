@@ -1,0 +1,228 @@
+"""A journal of the mutations that a daemon sends, which makes them exactly-once across a daemon crash.
+
+Each call is recorded before it is sent, and its reply before it is used. A successor runs the same operation from the
+start: a request that the kernel resends, or a commit that was in flight. Calls that match recorded ones get the
+recorded reply, or are resent under their original call ID, for which the masters return the original reply. The same
+daemon does this after a commit whose outcome is unknown.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final
+
+from dfs.client.rpc.masters import Send
+from dfs.clock import Deadline
+from dfs.errors import DfsError
+from dfs.log import get_logger
+from dfs.mount.handover.records import Record, Records
+from dfs.net import messages as m
+
+# Record kinds
+CALL: Final = 1  # key: the operation
+REPLY: Final = 2  # key: the slot of the call
+BEGUN: Final = 13  # key: the operation; extra: how many daemons have started it
+COMMIT: Final = 1 << 63  # in the key of an operation: it is a commit, not a FUSE request
+_PATH_FIELDS: Final = ("path", "source", "target")
+_MATCHED_FIELDS: Final = ("offset", "size", "name", "is_same_content")
+
+log = get_logger(__name__)
+
+
+class _Call:
+    """A recorded call, its reply if one arrived, and the slots of their records."""
+
+    __slots__ = ("message", "reply", "slots")
+
+    def __init__(self, message: m.Message, reply: m.Message | None, slots: list[int]) -> None:
+        self.message, self.reply, self.slots = message, reply, slots
+
+
+class _Operation:
+    """A context in which a thread's calls are recorded. `pending`: recorded calls that were not replayed yet."""
+
+    __slots__ = ("_is_resent", "_journal", "_outer", "key", "pending", "sent", "slots")
+
+    def __init__(self, journal: CallJournal, key: int, *, is_resent: bool) -> None:
+        self._journal, self.key, self._is_resent = journal, key, is_resent
+        self._outer: _Operation | None = None
+        self.pending: list[_Call] = []
+        self.sent: list[_Call] = []
+        self.slots: list[int] = []
+
+    def __enter__(self) -> int:
+        self._outer = self._journal.begin(self)
+        return self._journal.count_attempt(self) if self._is_resent else 0
+
+    def __exit__(self, *_error: object) -> None:
+        self._journal.end(self, self._outer)
+
+    def take(self, message: m.Message) -> _Call | None:
+        """Return the first pending call that `message` repeats."""
+        for index, call in enumerate(self.pending):
+            if _signature(call.message) == _signature(message):
+                self.sent.append(call)
+                return self.pending.pop(index)
+        return None
+
+    def add(self, message: m.Message, slot: int) -> _Call:
+        """Add a new call whose record is in `slot`."""
+        call = _Call(message, None, [slot])
+        self.sent.append(call)
+        self.slots.append(slot)
+        return call
+
+    def remove(self, call: _Call) -> list[int]:
+        """Remove a call that had no effect; return its slots."""
+        self.sent.remove(call)
+        self.slots.remove(call.slots[0])
+        return call.slots
+
+
+def _signature(message: m.Message) -> tuple[object, ...]:
+    """Return what identifies a call within one operation.
+
+    Paths do not: the same file may have been addressed by another path before a rename or an upgrade. An earlier
+    release renames a file to itself to seal its tail. A merged write starts at the same offset as its first region.
+    """
+    length = _length(message) if isinstance(message, m.WriteRange) else 0
+    is_seal = isinstance(message, m.Rename) and message.source == message.target
+    return type(message), length, is_seal, *(getattr(message, name, None) for name in _MATCHED_FIELDS)
+
+
+def _paths(message: m.Message) -> list[str]:
+    return [getattr(message, name, "") for name in _PATH_FIELDS]
+
+
+def _length(message: m.WriteRange) -> int:
+    return sum(extent.length for extent in message.extents)
+
+
+class CallJournal:
+    """Thread-safe."""
+
+    def __init__(self, records: Records, found: list[Record]) -> None:
+        """`found`: the records of earlier daemons, oldest first."""
+        self._records = records
+        self._local = threading.local()
+        self._pending: defaultdict[int, list[_Call]] = defaultdict(list)
+        self._begun = {record.key: record for record in found if record.kind == BEGUN}
+        replies = {record.key: record for record in found if record.kind == REPLY}
+        for record in found:
+            if record.kind != CALL:
+                continue
+            reply, slots = replies.pop(record.place, None), [record.place]
+            if reply is not None and reply.number < record.number:  # of an earlier call in the same slot
+                reply = None
+            answer = None if reply is None else m.decode(reply.extra, reply.body)
+            slots += [] if reply is None else [reply.place]
+            self._pending[record.key].append(_Call(m.decode(record.extra, record.body), answer, slots))
+
+    @property
+    def keys(self) -> set[int]:
+        """The operations that an earlier daemon left unfinished."""
+        return {*self._pending, *self._begun}
+
+    @property
+    def _current(self) -> _Operation | None:
+        return getattr(self._local, "operation", None)
+
+    def recording(self, key: int, *, is_resent: bool = False) -> AbstractContextManager[int]:
+        """Record this thread's calls for the operation `key` until the block ends.
+
+        With `is_resent`, yield how many earlier daemons started the operation.
+        """
+        return _Operation(self, key, is_resent=is_resent)
+
+    @contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """Do not record this thread's calls in the block. For idempotent calls that a successor derives from the state
+        of a file: it might skip one, and then mistake its record for that of a later call."""
+        operation, self._local.operation = self._current, None
+        try:
+            yield
+        finally:
+            self._local.operation = operation
+
+    def begin(self, operation: _Operation) -> _Operation | None:
+        """Make an operation this thread's current one; return the outer one."""
+        if self._pending and (pending := self._pending.pop(operation.key, None)):
+            operation.pending = pending
+            operation.slots = [slot for call in pending for slot in call.slots]
+        outer, self._local.operation = self._current, operation
+        return outer
+
+    def count_attempt(self, operation: _Operation) -> int:
+        """Record that one more daemon has started an operation; return how many did before."""
+        begun = self._begun.pop(operation.key, None)
+        count = 1 if begun is None else begun.extra + 1
+        operation.slots = [self._records.put(BEGUN, operation.key, count), *operation.slots]
+        self._records.drop([] if begun is None else [begun.place])
+        return count
+
+    def end(self, operation: _Operation, outer: _Operation | None) -> None:
+        """Drop the records of a finished operation. Keep those of a commit with an unanswered call for a replay."""
+        is_unanswered, self._local.operation = self.is_unanswered, outer
+        if operation.key & COMMIT and is_unanswered:
+            self._pending[operation.key] = operation.sent + operation.pending
+        else:
+            self._records.drop(reversed(operation.slots))  # replies first: a call without one is merely resent
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether a call of the current operation has an unknown outcome."""
+        operation = self._current
+        return operation is not None and any(call.reply is None for call in operation.sent)
+
+    @property
+    def pending(self) -> list[m.Message]:
+        """The recorded calls of the current operation that were not replayed yet."""
+        operation = self._current
+        return [] if operation is None else [call.message for call in operation.pending]
+
+    def pending_write(self, offset: int, length: int) -> m.WriteRange | None:
+        """Return the pending call that writes exactly this range, if there is one."""
+        for message in self.pending:
+            if isinstance(message, m.WriteRange) and (message.offset, _length(message)) == (offset, length):
+                return message
+        return None
+
+    def forget(self, keys: Iterable[int]) -> None:
+        """Drop the records of operations that will not be replayed."""
+        for key in keys:
+            self._records.drop(slot for call in self._pending.pop(key, ()) for slot in call.slots)
+            if (begun := self._begun.pop(key, None)) is not None:
+                self._records.drop([begun.place])
+
+    def wrap(self, send: Send) -> Send:
+        """Return a version of `send` that records new calls and replays recorded ones."""
+
+        def journaled(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
+            if (operation := self._current) is None:
+                return send(message, deadline)
+            while (call := operation.take(message)) is not None:
+                is_resent = call.reply is None
+                if is_resent:
+                    log.info("mount_call_again", call=type(message).__name__)
+                reply = self._send(send, operation, call, deadline)[0] if call.reply is None else call.reply
+                if not isinstance(reply, m.ErrorReply) or _paths(call.message) == _paths(message):
+                    return reply, is_resent  # a failure at another path says nothing about this one
+            call = operation.add(message, self._records.put(CALL, operation.key, message.type_code, m.encode(message)))
+            try:
+                return self._send(send, operation, call, deadline)
+            except DfsError as error:
+                if not error.may_have_happened:
+                    self._records.drop(operation.remove(call))
+                raise
+
+        return journaled
+
+    def _send(self, send: Send, operation: _Operation, call: _Call, deadline: Deadline) -> tuple[m.Message, bool]:
+        reply, was_resent = send(call.message, deadline)
+        slot = self._records.put(REPLY, call.slots[0], reply.type_code, m.encode(reply))
+        call.reply, call.slots = reply, [*call.slots, slot]
+        operation.slots.append(slot)
+        return reply, was_resent

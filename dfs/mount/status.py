@@ -1,0 +1,64 @@
+"""Helpers for `FileStatus`: content versions, open tails, times and the attributes that the kernel sees. No I/O."""
+
+from __future__ import annotations
+
+import os
+from typing import Final, TypeAlias
+
+from msgspec.structs import astuple, replace
+
+from dfs import errors
+from dfs.client.attributes import kept_time_us
+from dfs.mount.protocol import Attributes
+from dfs.net.parts import FileStatus, Kind, NewAttributes
+
+DEVICE_XATTR: Final = "system.dfs.device"  # the device number of a special file, as "major:minor"
+# The errors for a file that was released, or whose snapshot was removed:
+GONE: Final = (errors.Conflict, errors.NotFound, errors.IsADirectory, errors.NotADirectory)
+
+Version: TypeAlias = tuple[int, int]  # version and size, because record appends grow a file within one version
+NO_VERSION: Final[Version] = (0, 0)
+DIRTY_VERSION: Final[Version] = (-1, 0)  # content that exists only on this mount
+
+
+def version_of(status: FileStatus) -> Version:
+    """Return the content version of a file. Later content has a greater one."""
+    return status.version, status.size
+
+
+class GrowingStatus(FileStatus, frozen=True, array_like=True, gc=False):
+    """The status of a file with an open tail. Such a file grows without an entry in the change feed."""
+
+
+def growing(status: FileStatus) -> GrowingStatus:
+    return GrowingStatus(*astuple(status))
+
+
+def is_growing(listed: FileStatus) -> bool:
+    """Return whether a listed file has an open tail, whose records count in `size` but not in `stored_size`."""
+    is_file = listed.kind is Kind.FILE and not listed.link
+    return is_file and listed.size * listed.replication != listed.stored_size
+
+
+def with_mtime(new: NewAttributes, mtime_ns: int | None) -> NewAttributes:
+    """Return `new` with this mtime, clamped to the range that the cluster stores. None removes the mtime."""
+    if mtime_ns is None:
+        return replace(new, mtime_us=None, mtime_rest_ns=0)
+    mtime_us = kept_time_us(mtime_ns)
+    return replace(new, mtime_us=mtime_us, mtime_rest_ns=mtime_ns % 1000 if mtime_us == mtime_ns // 1000 else 0)
+
+
+def attributes_of(status: FileStatus, inode: int) -> Attributes:
+    """Return what stat(2) reports. The cluster stores no access time, so the mtime takes its place."""
+    size = 0 if status.kind is Kind.DIRECTORY else status.size
+    mtime_ns = status.mtime_us * 1000 + status.mtime_rest_ns
+    device = _device(dict(status.xattrs).get(DEVICE_XATTR, b"")) if status.xattrs else 0
+    times = mtime_ns, mtime_ns, status.ctime_us * 1000
+    owner = status.uid, status.gid
+    return Attributes(inode, size, *times, status.mode, status.link_count, *owner, device, status.hole_size)
+
+
+def _device(name: bytes) -> int:
+    """Parse "major:minor" into a device number; return 0 for anything else."""
+    major, _, minor = name.partition(b":")
+    return os.makedev(int(major), int(minor)) if major.isdigit() and minor.isdigit() else 0
