@@ -103,7 +103,7 @@ def test_mutation_is_detected(mutation: Mutation, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("content", "acknowledged", "words"),
     [
-        ([(1, 1), (1, 1)], [], "doubled"),
+        ([(1, 1), (1, 1)], [], "duplicated"),
         ([(1, 2)], [], "missing"),
         ([(1, 1), (1, 3)], [], "missing"),
         ([(1, 1)], [(1, 2, 0)], "acknowledged"),
@@ -122,5 +122,5 @@ def test_checker_detects_duplicate_missing_and_misplaced_records(
 def test_checker_detects_torn_and_modified_records(change: Callable[[bytes], bytes]) -> None:
     data = make_record(1, 1, 60) + make_record(1, 2, 60)
     assert len(check_exactly_once(data, [Acknowledged(1, 1, 0)])) == 2
-    with pytest.raises(AssertionError, match=r"torn|other bytes"):
+    with pytest.raises(AssertionError, match=r"torn|checksum mismatch"):
         check_exactly_once(change(data), [])
