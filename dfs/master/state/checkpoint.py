@@ -142,7 +142,7 @@ def _progress_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
         unlinked, build, restore = parts.unlinked, parts.index_build, parts.restore or Restore("", "")
         lease = unlinked.clock_ms, unlinked.leased_until_ms, unlinked.next_id
         building = (False, "", 0) if build is None else (True, build.after, build.trash_id)
-        stack = [[frame.path, frame.after] for frame in restore.stack]
+        stack = [(frame.path, frame.after, frame.is_displaced) for frame in restore.stack]
         yield 64, dumped.ProgressRow(*lease, *building, restore.path, restore.source, stack)
 
 
@@ -439,7 +439,7 @@ class Loader:
         if row.is_building:
             parts.index_build = IndexBuild(parts.namespace, (), row.build_after, row.build_trash_id)
         if row.restore_path:
-            stack = [Frame(path, after) for path, after in row.restore_stack]
+            stack = [Frame(*frame) for frame in row.restore_stack]
             parts.restore = Restore(row.restore_path, row.restore_source, stack)
 
     def _take_pending(self, row: dumped.PendingRow) -> None:

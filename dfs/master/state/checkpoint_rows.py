@@ -162,7 +162,7 @@ class ProgressRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     build_trash_id: int
     restore_path: str  # "" if no restore is in progress
     restore_source: str
-    restore_stack: list[list[str]]  # [relative path, last name done]
+    restore_stack: list[tuple[str, str, bool]]  # the fields of `restore.Frame`
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True, tag=23):

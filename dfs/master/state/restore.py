@@ -33,6 +33,7 @@ class Frame:
 
     path: str
     after: str = ""
+    is_displaced: bool = False  # the directory is only being emptied; its parent's frame then removes it
 
 
 @dataclass(slots=True, eq=False)
@@ -75,7 +76,8 @@ class RestoreStep:
         """Restore the next page of a directory, stopping at the first subdirectory that needs work."""
         path = join(self._restore.path, frame.path) if frame.path else self._restore.path
         resolved = self._namespace.locate_known(path)
-        live, source = resolved.node, node_below(self._root, frame.path.split("/") if frame.path else ())
+        live, names = resolved.node, frame.path.split("/") if frame.path else ()
+        source = Directory(0, 0, 0) if frame.is_displaced else node_below(self._root, names)
         assert isinstance(live, Directory), "a restored directory has disappeared"
         assert isinstance(source, Directory), "a snapshot has changed"
         self._budget -= _RESTORE_COST
@@ -84,14 +86,18 @@ class RestoreStep:
             self._budget -= 1
             if present is None or wanted is None or not _is_unchanged(present, wanted):
                 self._restore_entry(self._namespace.locate_known(join(path, name)), wanted, _relative(frame.path, name))
-            frame.after = name
-            if self._restore.stack[-1] is not frame or self._budget <= 0:
+            top = self._restore.stack[-1]
+            if top is frame or not top.is_displaced:
+                frame.after = name
+            if top is not frame or self._budget <= 0:
                 return
-        if not has_more:
+        if has_more:
+            return
+        self._restore.stack.pop()
+        if not frame.is_displaced:
             live.attributes, live.ctime_us = source.attributes, self._now_us
             live.mtime_us, live.mtime_rest_ns = source.mtime_us, source.mtime_rest_ns
             self._namespace.changed(resolved)
-            self._restore.stack.pop()
 
     def _restore_entry(self, resolved: ResolvedPath, wanted: Node | None, relative: str) -> None:
         namespace, present = self._namespace, resolved.node
@@ -104,6 +110,10 @@ class RestoreStep:
             self._restore.stack.append(Frame(relative))
             return
         if present is not None and wanted is not None and _is_unchanged(present, wanted):
+            return
+        if relative and isinstance(present, Directory) and len(present.entries):
+            # Hard links in a tree that is discarded whole would stay in the link counts until the tree is released.
+            self._restore.stack.append(Frame(relative, is_displaced=True))
             return
         if present is not None:
             namespace.discard(resolved, self._now_us)

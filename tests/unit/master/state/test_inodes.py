@@ -287,6 +287,19 @@ def test_partly_restored_tree_is_not_visible():
     assert master.stat("/d").file_count == 3
 
 
+@pytest.mark.usefixtures("tiny_steps")
+def test_restore_removes_links_in_displaced_directories_from_the_link_count():
+    master = Master(reloads=True)
+    master.settle()
+    master.keep_open()
+    master.put("/t/a")
+    master.do(m.CreateSnapshot, "/t", "s")
+    master.do(m.MakeDirectory, "/t/new/deep", True)
+    master.do(m.Link, "/t/a", "/t/new/deep/b")
+    master.do(m.RestoreSnapshot, "/t", "s")
+    assert (master.stat("/t/a").link_count, master.stat("/t").directory_count) == (1, 0)
+
+
 def test_migration_retires_a_duplicate_inode():
     master = Master(LEVEL_ATTRIBUTES)
     inode = master.put("/d/f").inode
