@@ -30,8 +30,8 @@ PACKAGES = {  # package -> its prefix in the list
     "master": "master",
     "raft": "master",
     "chunk": "chunk",
-    "mount.notes": "mount",  # the handover state that a mount daemon leaves for its successor
-    "mount.records": "mount",
+    "mount.handover.state": "mount",  # the handover state that a mount daemon leaves for its successor
+    "mount.handover.records": "mount",
 }
 SERIALIZED_PACKAGES = tuple(f"dfs.{package}." for package in PACKAGES)
 RETIRED = "retired"
