@@ -21,6 +21,43 @@ settings.load_profile("any machine")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# Node ID prefixes of the tests that `make test-long` runs instead of `make test`, which should stay under four minutes.
+LONG = (
+    "tests/chaos/",
+    "tests/compat/",
+    "tests/sim/",
+    "tests/differential/",
+    "tests/integration/test_benchmarks.py",
+    "tests/integration/test_chaos_tool.py",
+    "tests/integration/test_chunk_disks.py",
+    "tests/integration/test_chunk_servers_fail.py",
+    "tests/integration/test_data_programs.py",
+    "tests/integration/test_diagnosis.py",
+    "tests/integration/test_late_network.py",
+    "tests/integration/test_locales.py",
+    "tests/integration/test_masters_fail.py",
+    "tests/integration/test_masters_replaced.py",
+    "tests/integration/test_memory_use.py",
+    "tests/integration/test_mount_",
+    "tests/integration/test_offline_export.py",
+    "tests/integration/test_raft_",
+    "tests/integration/test_record_append.py",
+    "tests/integration/test_secrecy.py",
+    "tests/integration/test_self_healing.py",
+    "tests/integration/test_stale_reads.py",
+    "tests/unit/master/state/test_inodes.py::test_every_step_",
+    "tests/unit/master/state/test_model.py",
+    "tests/unit/raft/test_stock.py",
+)
+QUICK = ("tests/chaos/test_leader_killed.py",)  # exceptions, so that `make test` also kills real masters
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.nodeid.startswith(LONG) and not item.nodeid.startswith(QUICK):
+            item.add_marker(pytest.mark.long)
+
 
 _numbers = itertools.count()  # pytest's own numbering would list the directories of all earlier tests each time
 
