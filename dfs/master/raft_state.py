@@ -383,7 +383,7 @@ class MasterState:
 
     @property
     def is_imported(self) -> bool:
-        """Whether the state was imported from an export, so that unknown chunks older than `born_ms` are expected."""
+        """Whether the state was imported, in which case chunk servers may hold older chunks that it does not know."""
         return self._parts.writers.is_imported
 
     @property
@@ -661,12 +661,12 @@ class MasterState:
 
     @property
     def has_unlinked_lease(self) -> bool:
-        """Whether the lease clock must advance for the unlinked list."""
+        """Whether a mount holds the lease that keeps deleted but open files, so that its clock must advance."""
         return self._parts.unlinked.is_leased
 
     @property
     def is_blocked(self) -> bool:
-        """Whether requests are waiting for incremental work: the index build or a restore."""
+        """Whether requests are waiting for the inode index to be built or for a snapshot restore to finish."""
         return self._parts.index_build is not None or self._parts.restore is not None
 
     def plan_pins(self, inodes: Iterable[int]) -> commands.PinInodes | None:

@@ -405,7 +405,10 @@ class Reports:
         handle: ChunkHandle,
         accepted: Collection[Liveness] = (Liveness.ALIVE, Liveness.LATE),
     ) -> bool:
-        """Return whether other confirmed servers with a liveness in `accepted` meet the chunk's replication goal."""
+        """Return whether the chunk has enough replicas on other servers that have sent a full report.
+
+        Only servers whose liveness is in `accepted` count.
+        """
         chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
         if chunk is None:
             return False  # garbage or never committed: other rules apply

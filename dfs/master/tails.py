@@ -530,7 +530,7 @@ class TailCoordinator:
         return [(server_id, answer) for server_id, answer in found if answer.published_length >= 0]
 
     def _may_search(self, tail: TailRecord, now_s: float) -> bool:
-        """Return whether an import reopened this tail and it has not been searched for recently."""
+        """Return whether this tail came from an import, and its replicas have not been searched for recently."""
         searched_s = self._searched.get(tail.handle, now_s - SEARCH_EVERY_S)
         return self._is_imported(tail) and now_s - searched_s >= SEARCH_EVERY_S
 

@@ -115,7 +115,10 @@ class WritersTask:
         return clock_ms if now_s - since_s >= KEEP_WITHIN_S else 0
 
     async def _count_expired(self, horizon_ms: int, active_writers: frozenset[int]) -> tuple[int, bool]:
-        """Return the number of chunks whose writers can be expired, and whether other chunks are still too recent."""
+        """Count the uncommitted chunks that inactive clients allocated before `horizon_ms`.
+
+        Also return whether inactive clients have newer chunks, which must wait.
+        """
         expired, is_waiting = 0, False
         for handles in self._reports.unclaimed.slices(CLASSIFIED_PER_SLICE):
             for handle in handles:

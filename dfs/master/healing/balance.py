@@ -86,7 +86,7 @@ def plan_balance(servers: Iterable[Filled], threshold: float) -> list[Flow]:
 
 
 class MoveBudget:
-    """Tracks how much of each flow may still be ordered in one run.
+    """Tracks how many bytes may still be moved between each pair of servers in one balancing run.
 
     Chunks move whole, so one may exceed the remainder of its flow, but only if the source stays at least as full as the
     target. Otherwise large chunks would move back and forth forever.

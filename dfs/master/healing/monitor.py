@@ -32,7 +32,7 @@ log = get_logger(__name__)
 
 
 class ReplicationMonitor:
-    """Holds the latest survey and the backlog of chunks. Call `reset` when leadership begins or ends."""
+    """Tracks replication health and the backlog of chunks to heal. Call `reset` when leadership begins or ends."""
 
     def __init__(
         self, state: MasterState, view: ClusterView, reports: Reports, healing: Healing, leadership: Leadership
@@ -110,7 +110,7 @@ class ReplicationMonitor:
         return any(self._known(bucket) + in_flight[bucket] < survey.counts[bucket] for bucket in short)
 
     def _left(self, bucket: Bucket) -> int:
-        """Return how many chunks are left to try. For repairs, only untried ones count: the others found no target."""
+        """Return the backlog size. For repairs, exclude chunks for which no target server was found."""
         return self._untried[bucket] if bucket.work is Work.COPY else self._known(bucket)
 
     def _known(self, bucket: Bucket) -> int:

@@ -73,8 +73,9 @@ class CopyLoad:
 def plan_repairs(
     candidates: Iterable[CopyCandidate], server_set: ServerSet, load: CopyLoad, rand: Callable[[], float]
 ) -> tuple[list[CopyPlan], list[CopyCandidate]]:
-    """Return the copies to order now and the candidates that must wait for capacity. Others need no copy.
+    """Return the replica copies to start now, and the chunks that must wait for a server with spare capacity.
 
+    Candidates that no longer need a copy are in neither list.
     `rand` returns random numbers in [0, 1). The new plans are added to `load`.
     """
     plans: list[CopyPlan] = []

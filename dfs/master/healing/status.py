@@ -14,7 +14,7 @@ from dfs.net.parts import BalanceStatus, HealingStatus
 
 
 def healing_status(state: MasterState, monitor: ReplicationMonitor) -> HealingStatus:
-    """Return the healing status from the latest survey and the outstanding orders."""
+    """Return the healing status from the latest scan of replica counts and the copies in progress."""
     survey, healing, now_s = monitor.survey, monitor.healing, monitor.clock.monotonic()
     if survey is None:
         return HealingStatus()

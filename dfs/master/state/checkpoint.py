@@ -426,7 +426,7 @@ class Loader:
 
     def _take_index(self, row: dumped.IndexRow) -> None:
         if self.parts.namespace.index is None:
-            raise ValueError("an inode index before its feature level")
+            raise ValueError("an inode index is present below feature level 3")
         _require(row.block.startswith(b"\0") and row.block.endswith(b"\0"), "invalid block of the inode index")
         self.parts.namespace.index.restore(row.first, row.block)
 
@@ -448,14 +448,14 @@ class Loader:
         elif self.parts.restore is not None:
             self.parts.restore.inodes[row.inode] = row.new_inode
         else:
-            raise ValueError("pending work without an index build or a restore")
+            raise ValueError("a pending-inode row is present, but no inode index build or snapshot restore is running")
 
     def _take_level_1_node(self, row: dumped.NodeRow) -> None:
         self._take_node(dumped.FullNodeRow(row))
 
     def _take_node(self, full: dumped.FullNodeRow) -> None:
         row = full.node
-        _require(0 <= row.depth <= len(self.stack), "a node has no parent")
+        _require(0 <= row.depth <= len(self.stack), "a file or directory has no parent directory")
         self._close(row.depth)
         node = self._node(full)
         if isinstance(full, dumped.InodeRow):
@@ -594,7 +594,7 @@ class Loader:
             elif isinstance(node, Directory):
                 parts.unlinked.expired.append(Expired(node, row.path))
             else:
-                raise ValueError("an expired tree is a file")
+                raise ValueError("an expired subtree of the unlinked list is a file, not a directory")
         for tail in parts.tails.all() if parts.is_indexed else ():
             names = parts.namespace.paths_of(parts.namespace.find(tail.path).inode)
             parts.tails.close(tail.path)

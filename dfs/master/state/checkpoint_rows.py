@@ -289,7 +289,7 @@ class AppenderRows(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 
 class WriterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The writer's uncommitted chunks allocated before `floor_ms` are abandoned. Writer 0 covers unlisted writers."""
+    """An upload's uncommitted chunks from before `floor_ms` are abandoned. Writer ID 0 is the default row."""
 
     writer: int
     floor_ms: int

@@ -343,7 +343,7 @@ class ChunkMap:
         return replicas
 
     def _move(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
-        """Move a chunk to the replica set for these servers and this goal."""
+        """Move a chunk to the group of chunks that have these servers and this replication goal."""
         before = chunk.replicas
         chunk.replicas = replicas = self._intern(servers, goal)
         replicas.count += 1

@@ -137,7 +137,7 @@ def _is_repack(parts: StateParts, command: m.CommitMany | m.CommitTogether, file
 
 
 def _beyond_link_budget(files: Iterable[tuple[Node | None, int]]) -> set[int]:
-    """Given (node, extents to update), return the indexes of the files beyond `LINKED_NAMES_MAX`."""
+    """Return the indexes of the (node, extent count) pairs that exceed one command's limit on hard link updates."""
     spent, beyond = 0, set()
     for index, (node, count) in enumerate(files):
         if isinstance(node, File) and node.link_count > 1:
@@ -177,7 +177,7 @@ def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether
 
 
 def _has_links(parts: StateParts, path: str) -> bool:
-    """Whether the file at a path has other names, whose directories must be unshared as well."""
+    """Whether the file at a path has other hard links, whose directories need copy-on-write as well."""
     node = _live_node(parts, path)
     return isinstance(node, File) and node.link_count > 1
 
@@ -252,7 +252,7 @@ def require_extents(resolved: ResolvedPath, count: int) -> None:
 
 
 def _written(parts: StateParts, mtime_ns: int, file: File, size: int, packed: bytes = b"", holes: int = 0) -> File:
-    """Return new content for `file` that was written at `mtime_ns` (0: now) and adds `holes` bytes of holes."""
+    """Return `file` with new extents, which add `holes` bytes of holes, and with the mtime `mtime_ns` (0: now)."""
     mtime_us, rest = divmod(mtime_ns, 1000) if mtime_ns else (parts.now_us, 0)
     return File(
         0, 0, mtime_us, parts.now_us, file.attributes, size, packed, NANOSECONDS[rest], 1, file.hole_size + holes
@@ -597,7 +597,7 @@ def _replace(
 ) -> None:
     """Commit `content` with `middle` in place of `split.removed`; reference what is partly kept, release the rest."""
     file = resolved.node
-    assert isinstance(file, File), "only a file has content"
+    assert isinstance(file, File), "cannot set the content of a directory"
     for left in (split.before, split.after):
         if left is not None and left.handle != packing.HOLE:
             parts.chunks.reference(left.handle, file.replication)

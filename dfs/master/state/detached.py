@@ -23,12 +23,12 @@ def unlinked_path(number: int) -> str:
 
 
 def is_detached(path: str) -> bool:
-    """Whether a resolved path is in the trash or in the unlinked list."""
+    """Whether a resolved path is in the trash or in the unlinked list (deleted files that may still be open)."""
     return path.startswith(INODE_MARK)
 
 
 def detached_name(path: str) -> str:
-    """Return the name under which the root of a detached path is indexed."""
+    """Return the name that the inode index uses for the deleted entry that contains the internal `path`."""
     return path[len(INODE_MARK) :].partition("/")[0]
 
 
@@ -38,5 +38,5 @@ def unlinked_id(path: str) -> int | None:
 
 
 def components(path: str) -> Sequence[str]:
-    """Split a live or detached path that needs no validation."""
+    """Split a live path, or the internal path of a deleted entry, without validating it."""
     return () if path == ROOT else path[len(INODE_MARK) if is_detached(path) else 1 :].split("/")

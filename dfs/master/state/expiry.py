@@ -19,7 +19,7 @@ _NAME_COST: Final = 10  # resolving a path counts as this many rows
 
 
 def expire_step(namespace: Namespace, released: ReleaseQueue, now_us: int) -> None:
-    """Do one bounded step. The inode index must be complete."""
+    """Release a bounded number of deleted files whose lease has ended. The inode index must be complete."""
     unlinked, budget = namespace.unlinked, STEP_MAX
     with suppress(Overloaded):  # a directory is still being unshared; a later step continues
         while budget > 0 and (number := unlinked.next_due()) is not None:
@@ -73,7 +73,7 @@ def _remove_row(namespace: Namespace, parent: int, name: str, node: Node) -> int
 
     Raise `Overloaded`, without removing the name, if their directories are still being unshared.
     """
-    assert namespace.index is not None, "nothing is unlinked before feature level 3"
+    assert namespace.index is not None, "the unlinked list requires the inode index (feature level 3)"
     if not isinstance(node, File) or node.link_count == 1:
         namespace.index.remove(node.inode, parent, name)
         return 1

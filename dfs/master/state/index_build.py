@@ -57,7 +57,7 @@ class IndexBuild:
             self.queue.append(node.inode)
 
     def _retire(self, inode: int) -> None:
-        """Give the indexed holder of a duplicate inode number a new one."""
+        """Assign a new inode number to the already indexed node that has a duplicate one."""
         if inode == ROOT_INODE:
             return
         for path in self._namespace.paths_of(inode):

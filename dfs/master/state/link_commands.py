@@ -120,7 +120,7 @@ def pin_inodes(parts: StateParts, command: PinInodes) -> m.Done:
 
 
 def _pin(parts: StateParts, path: str) -> None:
-    """Extend the stay of an unlinked file. One inside a deleted tree is taken out, so that the rest can be released."""
+    """Extend the lease of a deleted, open file. Move it out of its deleted tree, so that the rest can be released."""
     namespace, number = parts.namespace, unlinked_id(path)
     assert number is not None, "not in the unlinked list"
     node, entry = namespace.node_at(path), parts.unlinked.get(number)

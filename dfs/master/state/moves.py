@@ -67,9 +67,9 @@ class MoveLog:
             self._directories.popleft()
 
     def forget(self, now_us: int, next_inode: int) -> None:
-        """Clear the log after a snapshot restore or a checkpoint load.
+        """Clear the list of recent renames after a snapshot restore or a checkpoint load.
 
-        A restore brings back inodes that the log lists as moved or deleted, and a checkpoint may follow a restore.
+        A restore brings back inodes that are listed as moved or deleted, and a checkpoint may follow a restore.
         """
         self._moves.clear()
         self._directories.clear()

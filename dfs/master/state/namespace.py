@@ -174,12 +174,12 @@ class Namespace:
         return self._add_aliases(resolved, None) if with_aliases else resolved
 
     def look_former(self, path: str) -> ResolvedPath:
-        """Resolve, for reading, the path from which the root of a detached path was deleted; raise `NotADirectory`."""
+        """Resolve, for reading, the original path of a deleted entry; raise `NotADirectory`."""
         former = self.former_path(path)
         return self._walk(former, components(former), True, None)
 
     def split_snapshot(self, path: str) -> tuple[str, tuple[str, ...]] | None:
-        """Like `dfs.paths.split_snapshot`, with this feature level's name rules. A detached tree has none."""
+        """Like `dfs.paths.split_snapshot`, with this feature level's name rules. Deleted trees have no snapshots."""
         if SNAPSHOTS_MARK not in path:
             return None
         self._split(path)
@@ -240,7 +240,7 @@ class Namespace:
         return ResolvedPath(path, chain, (), names[-1], node)
 
     def _detached(self, name: str) -> tuple[Directory, Trashed | Unlinked]:
-        """Return the totals and the entry for the first component of a detached path."""
+        """Return the usage totals and the root node of a deleted entry, given the start of its internal path."""
         area = self.trash if name.startswith(TRASH_MARK) else self.unlinked
         entry = area.get(int(name[1:])) if name[1:].isascii() and name[1:].isdigit() else None
         if entry is None:
@@ -261,7 +261,7 @@ class Namespace:
         return self._walk(path, components(path), False, None).node
 
     def former_path(self, path: str) -> str:
-        """Return the path from which the root of a detached path was deleted."""
+        """Return the original path of the deleted entry that contains an internal path."""
         return self._detached(detached_name(path))[1].path
 
     def paths_of(self, inode: int) -> list[str]:
@@ -339,7 +339,7 @@ class Namespace:
                 return
 
     def unlink(self, resolved: ResolvedPath, now_us: int) -> Node:
-        """Remove and return the node at a path other than the root. The caller must put it somewhere else."""
+        """Remove and return the node at a path other than the root. The caller must relink or release it."""
         node, parent = resolved.node, resolved.chain[-1]
         assert node is not None, "nothing to unlink"
         parent.entries.remove(resolved.name)
@@ -376,7 +376,7 @@ class Namespace:
             self.keep_unlinked(resolved.path, node)
 
     def keep_unlinked(self, former_path: str, node: Node) -> str:
-        """Put a node that has no name into the unlinked list; return its detached path."""
+        """Put a node that has no name into the unlinked list; return its internal path."""
         return self._index_detached(unlinked_path(self.unlinked.add(former_path, node)), node)
 
     def take_out(self, path: str, now_us: int) -> None:
@@ -459,7 +459,7 @@ class Namespace:
         Return a detached file that holds the old content.
         """
         file = resolved.node
-        assert isinstance(file, File), "only a file has content"
+        assert isinstance(file, File), "cannot set the content of a directory"
         old = File(file.inode, file.version, file.mtime_us, file.ctime_us, file.attributes, file.size, file.extents)
         account(resolved.chain, old, -1)
         file.extents, file.size, file.hole_size = content.extents, content.size, content.hole_size

@@ -178,7 +178,7 @@ class EntryTable(Generic[NodeT]):
         for block, nodes in zip(self._names, self._nodes, strict=True):
             count = len(list(_decode_names(block)))
             assert block.startswith(_NUL), f"a block begins with {block[:1]!r}"
-            assert block.endswith(_NUL), f"a block ends with {block[-1:]!r}"
+            assert block.endswith(_NUL), f"a block of directory entries has an invalid terminator: {block[-1:]!r}"
             assert count or len(self._names) == 1, "one of several blocks is empty"
             assert count <= BLOCK_MAX, f"a block holds {count} names"
             assert count == len(nodes), "a block has different numbers of names and nodes"

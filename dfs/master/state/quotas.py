@@ -111,7 +111,7 @@ class QuotaTable(dict[str, Quota]):
         return least, where
 
     def _limited(self, growth: Growth) -> Iterator[tuple[str, Directory]]:
-        """Yield (path, directory) for each directory with a quota that a growth counts towards."""
+        """Yield (path, directory) for each ancestor directory whose quota applies to an increase in usage."""
         resolved, path = growth.resolved, "/"
         if is_detached(resolved.path):
             return

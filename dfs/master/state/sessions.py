@@ -183,7 +183,7 @@ WRITER_ID_MAX = 0xFFFFFFFF  # highest writer ID and incarnation ID
 
 
 class WriterTable:
-    """The floor of each writer, in milliseconds since 1970, like the allocation time in a chunk handle."""
+    """Abandoned uploads: a writer's uncommitted chunks allocated before its floor (Unix ms) cannot be committed."""
 
     def __init__(self) -> None:
         self.life = 0  # incarnation ID, assigned by the first leader at LEVEL_WRITERS; 0: handles have no writer ID yet
@@ -215,7 +215,7 @@ class WriterTable:
         self.horizon_ms, self._floors_ms = horizon_ms, kept
 
     def has_stale(self, horizon_ms: int, living: Collection[int]) -> bool:
-        """Whether `advance` with these arguments would remove an entry."""
+        """Whether the table has an entry for an inactive writer that `horizon_ms` makes obsolete."""
         return any(floor_ms <= horizon_ms and writer not in living for writer, floor_ms in self._floors_ms.items())
 
     def rows(self) -> Iterator[tuple[int, int, int, bool]]:

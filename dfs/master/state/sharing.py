@@ -63,7 +63,10 @@ class IncrementalCopy:
 
 
 class Sharing:
-    """Unshares entry tables. `reference` adds chunk references for a cloned file; `release` frees a subtree."""
+    """Copy-on-write for directories shared with snapshots.
+
+    `reference` adds chunk references for a cloned file; `release` frees a subtree.
+    """
 
     def __init__(self, reference: Callable[[File], None], release: Callable[[Node], None]) -> None:
         self._reference = reference

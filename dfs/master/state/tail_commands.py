@@ -79,7 +79,7 @@ def _check_handle(parts: StateParts, command: BeginTail) -> None:
 
 
 def commit_tail(parts: StateParts, command: CommitTail) -> Done:
-    """Turn the open tail chunk into an extent. The first seal wins, whatever its length; later ones get `Conflict`."""
+    """Add a sealed record-append chunk to its file. Only the first attempt succeeds; later ones get `Conflict`."""
     tail = parts.tails.of_handle(command.handle) if parts.level >= LEVEL_INODES else parts.tails.at(command.path)
     if tail is None or tail.handle != command.handle:
         raise Conflict(f"tail chunk {id_text(command.handle)[:64]} of {shown(command.path)} is not open")

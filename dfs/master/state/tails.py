@@ -296,7 +296,7 @@ def named_paths(command: m.Mutation) -> Iterator[str]:
 
 
 def _with_ancestors(path: str) -> Iterator[str]:
-    """Yield a path and the directories above it. A detached path is not below the root."""
+    """Yield a path and the directories above it. The internal path of a deleted entry is not below the root."""
     top = INODE_MARK + detached_name(path) if is_detached(path) else ROOT
     yield path
     while path != top:

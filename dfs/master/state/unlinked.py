@@ -1,9 +1,9 @@
 """The unlinked list: files and trees that have lost their name but may still be open on a mount.
 
 Opening and closing a file logs nothing, so the masters do not know what is open when a name is removed. Instead, mounts
-keep one shared lease alive and periodically report their open inodes. Whatever loses its last name stays in this list,
-readable and writable by inode, until the lease that was current at that time ends. A report extends the stay of the
-files that it names. In a cluster without mounts the lease has ended, and space is released immediately.
+keep one shared lease alive and periodically report their open inodes. A file or directory whose last link is removed
+stays in this list, readable and writable by inode, until the current lease ends. A report keeps the files that it
+lists for longer. In a cluster without mounts the lease has ended, and space is released immediately.
 
 Time is measured by a lease clock that advances only while a leader is serving, like that of the lock table.
 """
@@ -21,7 +21,7 @@ from dfs.net.messages import HOLDER_SILENCE_MS
 
 @dataclass(slots=True, eq=False)
 class Unlinked:
-    """A detached subtree. The quotas above `path`, its former path, limit its growth."""
+    """A deleted subtree. The quotas above `path`, its former path, limit its growth."""
 
     path: str
     node: Node
