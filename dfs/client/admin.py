@@ -148,7 +148,7 @@ class ClusterAdmin(Caller):
             if piece.is_last:
                 return checkpoint
             if not piece.data:
-                raise ConnectionFailed(f"the master at {address} sent no data before the end of the checkpoint")
+                raise ConnectionFailed(f"the master at {address} stopped sending data before the end of the checkpoint")
 
 
 def _successor(target: str | None, leader: MasterAnswer, answers: list[MasterAnswer]) -> MasterAnswer:

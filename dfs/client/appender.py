@@ -231,7 +231,7 @@ class Appender:
             warnings.warn(text, RuntimeWarning, stacklevel=2)
 
     def abandon(self) -> None:
-        """Stop without waiting. Unacknowledged records may or may not be in the file; the identity can be resumed."""
+        """Stop without waiting. Unacknowledged records may or may not be stored; a new appender can reuse the ID."""
         if not self._owner.is_here:
             return
         text = "the appender was abandoned; its last records may or may not be in the file"

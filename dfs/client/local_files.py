@@ -430,7 +430,7 @@ def check_absent(target: Path) -> None:
 def _descriptor_entry(target: Path) -> tuple[int, bool] | None:
     """Return (descriptor, whether it is this process's) if `target` leads to one, as /dev/stdout and /dev/fd/3 do.
 
-    `realpath` cannot tell: it goes on to the file behind the descriptor.
+    `realpath` cannot be used, because it also follows the descriptor's link in /proc to the open file.
     """
     for _ in range(_SYMLINKS_MAX):
         is_number = target.name.isascii() and target.name.isdigit() and len(target.name) < 10

@@ -132,7 +132,7 @@ def _compare_directories(
     left, right = next(before, None), next(after, None)
     while left is not None or right is not None:
         if right is None or (left is not None and left.path < right.path):
-            assert left is not None, "one of them is there"
+            assert left is not None, "the name must exist in at least one of the two trees"
             found.deleted[left.inode, _join(old_path, left.path)] = left
             left = next(before, None)
         elif left is None or right.path < left.path:

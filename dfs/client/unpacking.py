@@ -56,7 +56,7 @@ class UnpackEvents:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The block-aligned range [`start`, `end`) of the page's chunk number `chunk`, and the files in that range."""
+    """One read that covers several small files: bytes [`start`, `end`) of chunk `chunk` of a `locate_many` page."""
 
     chunk: int
     start: int
@@ -101,12 +101,12 @@ def holders_of(page: LocateManyReply) -> list[frozenset[ServerId]]:
 
 
 def is_packable(file: LocatedFile) -> bool:
-    """Return whether a file can be read as part of a run: at most 1 MiB, in at most one extent."""
+    """Return whether a file can be read in a batch with others: at most 1 MiB, in at most one extent."""
     return not file.is_partial and file.size <= RUN_SIZE_MAX // 4 and len(file.extents) <= 1 and file.kind is Kind.FILE
 
 
 def plan_runs(items: Iterable[UnpackItem], lengths: list[int]) -> Iterator[Run]:
-    """Yield the runs that cover all files; `lengths` are the chunk lengths."""
+    """Yield the contiguous chunk ranges that cover all files; `lengths` are the chunk lengths."""
     run: list[UnpackItem] = []
     chunk = start = end = 0
     places = [(item.file.extents[0], item) for item in items if item.file.extents]
@@ -182,7 +182,7 @@ class Unpacker:
 
 
 def read_run(reader: ReplicaReader, page: LocateManyReply, run: Run, cancellation: Cancellation) -> memoryview:
-    """Return the bytes of a run, verified."""
+    """Read and verify a chunk range that holds several files."""
     chunk = page.chunks[run.chunk]
     size = run.end - run.start
     extent = LocatedExtent(

@@ -97,10 +97,10 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         finish: Callable[[FileStatus], FileStatus] | None = None,
         waits: bool = False,
     ) -> None:
-        """Create a writer that uses `commit` as the template of its commit request.
+        """Create a writer. On commit, it fills in the request `commit` with its chunks and sends it.
 
-        `start` is the initial position, the file size when appending. `finish` runs after the commit. With `waits`,
-        `close` does not commit, and the caller must call `commit`.
+        `start` is the initial position (the file size when appending). `finish` runs after the commit. If `waits` is
+        true, `close` does not commit, and the caller must call the method `commit`.
         """
         super().__init__()
         self.name = commit.path
@@ -382,7 +382,7 @@ class _Sending:
         self._allocator.keep(0, waits=True)
 
     def leave(self, *, is_abandoned: bool) -> None:
-        """End the upload. With `is_abandoned`, cancel the senders and give up the stored chunks."""
+        """End the upload. With `is_abandoned`, cancel the senders and release the stored chunks."""
         if is_abandoned:
             self._cancellation.cancel()
             with self._changed:

@@ -127,7 +127,7 @@ def _holders(page: LocateManyReply) -> dict[str, frozenset[ServerId]]:
 
 
 def _part(data: memoryview, file: LocatedFile, start: int) -> bytes:
-    """Return a file's content from the data of a run that starts at chunk offset `start`."""
+    """Return a file's content from a range of chunk data that starts at chunk offset `start`."""
     offset = file.extents[0].offset - start
     return bytes(data[offset : offset + file.size])
 

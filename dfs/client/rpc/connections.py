@@ -49,7 +49,7 @@ class ChannelPool:
 
     @contextmanager
     def lent(self, address: str, channel: Channel, *, bulk: bool = False) -> Iterator[Channel]:
-        """Like `channel`, for a channel that the caller has already taken."""
+        """Return an already borrowed channel to the pool after the `with` block, or close it on an error."""
         try:
             yield channel
         except BaseException:
