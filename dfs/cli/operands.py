@@ -129,7 +129,7 @@ class NewNames:
         return first is None
 
     def free(self, name: str) -> None:
-        """Release `name` because its source turned out not to exist."""
+        """Cancel the reservation of the target name `name`, because its source file does not exist."""
         del self._sources[name]
 
     def merge(self, name: str, source: str) -> list[str] | None:

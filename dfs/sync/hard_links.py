@@ -30,7 +30,7 @@ class HardLinks:
         return True
 
     def primaries(self) -> list[Step]:
-        """Return the step for one name of each file, sorted by path."""
+        """Return the step for each file's primary name, the one whose data is transferred, sorted by path."""
         return sorted((names[0] for names in self._by_entry.values()), key=lambda step: step.path.split("/"))
 
     def names(self, path: str) -> list[str]:
@@ -38,12 +38,12 @@ class HardLinks:
         return [step.path for step in self._by_path.get(path, ())] or [path]
 
     def existing_count(self, step: Step) -> int:
-        """Return how many names of the step's source file already share its target file, including the step's own."""
+        """Return how many hard links of the source file already exist in the target, including this path."""
         names = self._by_path.get(step.path, ()) if step.target_inode else ()
         return sum(other.target_inode == step.target_inode for other in names) or 1
 
     def record(self, path: str, *, is_replaced: bool) -> None:
-        """Record that the target of `path` is up to date. No name is linked to a primary whose transfer failed."""
+        """Record that `path` is up to date in the target, so that the file's other names can be linked to it."""
         if path in self._by_path:
             self._is_replaced[path] = is_replaced
 

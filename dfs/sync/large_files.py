@@ -105,7 +105,7 @@ def upload_large(
 
 
 def set_remote_time(client: DfsClient, path: str, source: Path, entry: Entry) -> None:
-    """Give a cluster file the exact time of a local file; raise `Conflict` if that no longer matches `entry`."""
+    """Give a cluster file the exact mtime of a local file; raise `Conflict` if that no longer matches `entry`."""
     time_ns = _check_unchanged(source, entry).st_mtime_ns
     try:
         client.utime(path, ns=(time_ns, time_ns))

@@ -67,7 +67,7 @@ class LocalTree:
             os.close(directory_fd)
 
     def _stat_all(self, directory_fd: int, names: list[bytes]) -> SizesAndTimes | None:
-        """Return all sizes and times, or None if an entry has vanished or is neither a file nor a directory."""
+        """Return all sizes and mtimes, or None if an entry has vanished or is neither a file nor a directory."""
         found: SizesAndTimes = {}
         if self._statx is None:
             return None

@@ -32,9 +32,9 @@ class Type(Enum):
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):  # four times as fast to construct as a named tuple
-    """One entry of a listing. Only regular files have a size and a time.
+    """One entry of a listing. Only regular files have a size and an mtime.
 
-    `has_content_time` is false if the time is only the upload time. `link` is the target of a symbolic link.
+    `has_content_time` is false if the mtime is only the upload time. `link` is the target of a symbolic link.
     `inode` identifies a file that has several hard links; it is 0 otherwise, and always 0 without -H.
     """
 
@@ -189,7 +189,7 @@ def is_part(name: str) -> bool:
 
 
 def is_unchanged(source: Entry, target: Entry) -> bool:
-    """Return whether two entries of the same type have the same size, time and link target."""
+    """Return whether two entries of the same type have the same size, mtime and link target."""
     return (source.size, source.link, source.time_ms) == (target.size, target.link, target.time_ms)
 
 

@@ -1,4 +1,4 @@
-"""The `cat`, `head` and `tail` commands, which read little more than they print."""
+"""The `cat`, `head` and `tail` commands. They download only about as much data as they print."""
 
 from __future__ import annotations
 

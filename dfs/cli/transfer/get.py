@@ -152,7 +152,7 @@ class _Downloader:
             run.skip(f"{directory}: skipped: this directory belongs to the cluster")
 
         def replaced_by(path: str) -> str | None:
-            """Return the file from an earlier tree that this one would overwrite, if any."""
+            """Return the file from an earlier source directory of this command that has the same target, if any."""
             return next(filter(run.cli.client.exists, (path_rules.join(tree, path) for tree in earlier)), None)
 
         def by_itself(item: UnpackItem) -> None:

@@ -333,7 +333,7 @@ def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier:
         return path_rules.basename(path) in files_in(path_rules.parent(path))
 
     def replaced_by(path: Path) -> str | None:
-        """Return the file from an earlier tree that this one would overwrite, if any."""
+        """Return the file from an earlier source directory of this command that has the same target, if any."""
         others = (Path(tree, path.relative_to(source)) for tree in earlier)
         return next((str(one) for one in others if one.is_file() and not one.is_symlink()), None)
 
@@ -380,7 +380,7 @@ def has_true_size(facts: os.stat_result) -> bool:
 
 @contextlib.contextmanager
 def opened_source(path: Path, facts: os.stat_result, *, is_growing: bool) -> Iterator[Path | BinaryIO]:
-    """Yield the path of a file that must not change during the upload, or else a stream of its current content."""
+    """Yield the upload source: the path itself, or a stream if the file may grow or its size is unreliable."""
     if not is_growing and has_true_size(facts):
         yield path
         return

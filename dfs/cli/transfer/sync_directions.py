@@ -303,7 +303,7 @@ class Direction(abc.ABC):
         self.run.do(path, partial(self._transfer, path, size))
 
     def compare(self, step: Step) -> None:
-        """Transfer a file of equal size if its content differs; otherwise copy only its time."""
+        """Transfer a file of equal size if its content differs; otherwise copy only its mtime."""
         if not has_same_content(self.client, self.remote_path(step.path), self.local_path(step.path)):
             self.report(step._replace(action=Action.REPLACE))
             if self.options.is_dry:
@@ -559,7 +559,7 @@ class Download(Direction):
                 task()
 
     def protection(self, path: str, kind: Type) -> str:
-        """Protect what an upload cannot copy: the cluster has no backup of it."""
+        """Refuse to remove local entries that cannot be uploaded, because the cluster has no copy of them."""
         if not self.plan_options.transfers(kind):
             return f"it is a {kind.value}, which an upload skips"
         if not self._is_valid_name(path):
