@@ -256,7 +256,7 @@ class Clients:
         self.end()
 
     def select_stage(self, elapsed_s: float) -> None:
-        """Switch the clients to the stage for this point in the run."""
+        """Switch the clients to the workload stage for this point in the run."""
         self._stage = min(len(self._stages) - 1, int(elapsed_s / STAGE_S))
 
     def end(self) -> None:

@@ -244,23 +244,23 @@ class Journal:
 
     @property
     def steps(self) -> list[tuple[int, Step]]:
-        """The pending steps, newest first."""
+        """The pending undo steps, newest first."""
         return sorted(self._open.items(), reverse=True)
 
     def add(self, step: Step) -> int:
-        """Record a step durably and return its number. Call this before injecting the fault."""
+        """Record an undo step durably and return its number. Call this before injecting the fault."""
         number, self._next = self._next, self._next + 1
         self._write(_Pending(number, step))
         self._open[number] = step
         return number
 
     def done(self, number: int) -> None:
-        """Record that a step has been executed."""
+        """Record that an undo step has been executed."""
         self._write(_Done(number))
         self._open.pop(number, None)
 
     def close(self) -> None:
-        """Close the journal, and delete it if no step is pending."""
+        """Close the journal, and delete it if no undo step is pending."""
         if not self._open:
             self.path.unlink(missing_ok=True)
         self._file.close()
@@ -333,7 +333,7 @@ def unfinished(directory: Path, damaged: dict[Path, str] | None = None) -> list[
 
 
 def _read(path: Path) -> tuple[Head, dict[int, Step], int]:
-    """Return the header, the pending steps, and the size in bytes of the complete lines."""
+    """Return the header, the pending undo steps, and the size in bytes of the complete lines."""
     try:
         size = path.stat().st_size
         if size > FILE_SIZE_MAX:

@@ -273,7 +273,7 @@ class ChaosRun:
             self.stop(f"{', '.join(active.targets)} did not recover within {self.recovery_s:g} s")
 
     def _try_inject(self, track: _Track, fault: Fault, view: ClusterView) -> None:
-        """Inject the track's next fault if it is due and safe; skip it if it has no target or stays unsafe."""
+        """Inject the next planned fault of a sequence when it is due and safe; skip it without a safe target."""
         now_s, due_s = self._elapsed_s(), max(fault.begin_s, track.whole_s + SETTLED_S)
         if now_s + fault.end_s - fault.begin_s > self._duration_s + self._late_s:
             track.waiting.popleft()  # no time left for it

@@ -107,7 +107,7 @@ def plan_faults(
     servers_max: int = 1,
     pause_s: tuple[float, float] = PAUSE_S,
 ) -> tuple[Fault, ...]:
-    """Return the faults of both tracks, ordered by start time. All of them end within `duration_s`.
+    """Return the master and chunk server faults, ordered by start time. All of them end within `duration_s`.
 
     `outage_s` is the range of fault durations. `servers_max` limits the chunk servers that one fault may target.
     """
