@@ -209,7 +209,7 @@ class KnownEdges:
         return crc
 
 
-def first_bad_cut(data: memoryview, offset: int, size: int, checksums: Buffer, edges: Buffer) -> int | None:
+def first_bad_range_block(data: memoryview, offset: int, size: int, checksums: Buffer, edges: Buffer) -> int | None:
     """Verify an unaligned range. Return the index of the first overlapped block that fails, or None.
 
     `data` is at `offset` in a chunk of `size` bytes. `checksums` covers the blocks that it overlaps, and `edges` is

@@ -80,6 +80,6 @@ _generator = random.Random()  # noqa: S311 - not used for secrets
 os.register_at_fork(after_in_child=_generator.seed)  # otherwise parent and child would produce the same sequence
 
 
-def draw() -> float:
+def random_fraction() -> float:
     """Return a random number in [0, 1)."""
     return _generator.random()

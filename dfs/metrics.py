@@ -16,14 +16,14 @@ OTHER = "other"
 
 
 @dataclass(frozen=True, slots=True)
-class TimesSnapshot:
+class HistogramSnapshot:
     """A histogram's values. `counts` is cumulative, as in Prometheus: one per bound in BOUNDS_S, then the total."""
 
     counts: tuple[int, ...]
     sum_s: float
 
 
-class Times:
+class Histogram:
     """A histogram of seconds. Thread-safe."""
 
     __slots__ = ("_counts", "_lock", "_sum_s")
@@ -39,19 +39,19 @@ class Times:
             self._counts[index] += 1
             self._sum_s += seconds
 
-    def snapshot(self) -> TimesSnapshot:
+    def snapshot(self) -> HistogramSnapshot:
         with self._lock:
             counts, sum_s = list(self._counts), self._sum_s
-        return TimesSnapshot(tuple(accumulate(counts)), sum_s)
+        return HistogramSnapshot(tuple(accumulate(counts)), sum_s)
 
 
-class TimesByLabel:
+class HistogramsByLabel:
     """One histogram for each of at most LABELS_MAX label values. Thread-safe."""
 
     __slots__ = ("_lock", "_times")
 
     def __init__(self) -> None:
-        self._times: dict[str, Times] = {}
+        self._times: dict[str, Histogram] = {}
         self._lock = threading.Lock()
 
     def observe(self, label: str, seconds: float) -> None:
@@ -59,14 +59,14 @@ class TimesByLabel:
         if times is None:
             with self._lock:
                 kept = label if len(self._times) < LABELS_MAX else OTHER
-                times = self._times.setdefault(kept, Times())
+                times = self._times.setdefault(kept, Histogram())
         times.observe(seconds)
 
-    def snapshots(self) -> dict[str, TimesSnapshot]:
+    def snapshots(self) -> dict[str, HistogramSnapshot]:
         return {label: times.snapshot() for label, times in sorted(self._times.copy().items())}
 
 
-class Totals:
+class CountersByLabel:
     """One counter for each of at most LABELS_MAX label values. Thread-safe."""
 
     __slots__ = ("_lock", "_totals")

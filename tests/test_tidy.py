@@ -37,7 +37,7 @@ def test_global_random_generator_is_not_used() -> None:
     drawn = {
         shown(path): found
         for path in [*SHIPPED, *TESTS]
-        if path.name != "test_clock_draws.py" and (found := SHARED_DRAW.findall(text_of(path)))
+        if path.name != "test_clock_random.py" and (found := SHARED_DRAW.findall(text_of(path)))
     }
     assert not drawn
 

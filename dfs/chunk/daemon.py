@@ -29,7 +29,7 @@ from dfs.net.listener import CONNECTIONS_MAX, Listener, ServeLimits, serve_forev
 from dfs.net.local import LocalListener
 from dfs.net.sockets import LOOK_AGAIN_S, MOVED_EVERY_S, LateAddresses
 from dfs.system.descriptor_limit import raise_descriptor_limit
-from dfs.system.renewal import begin_anew
+from dfs.system.restart import restart_in_place
 
 DRAIN_S = 1.0  # grace period for in-flight requests at shutdown; writers retry on other servers
 THREAD_END_S = 1.0  # timeout for joining each background thread
@@ -58,7 +58,7 @@ def run(config: ClusterConfig, name: str) -> None:
                     return
             must_restart = serve(config, server, key, stop, late) and not signals
         if must_restart:
-            begin_anew()
+            restart_in_place()
     except DfsError as error:
         log.error("chunk_server_failed", code=error.code, reason=error.message)
         raise

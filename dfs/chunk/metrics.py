@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import dfs
 from dfs.log import unexpected
-from dfs.metrics import Times
-from dfs.net.metrics_port import Family, counter, gauge, times
+from dfs.metrics import Histogram
+from dfs.net.metrics_port import Family, counter, gauge, histogram
 
 if TYPE_CHECKING:
     from dfs.chunk.heartbeat import LeaderConnection
@@ -30,7 +30,7 @@ class ChunkMetrics:
     name: str
     cluster: str
     service: ChunkService
-    syncs: Times
+    syncs: Histogram
     leader: LeaderConnection
     now_s: Callable[[], float] = time.monotonic
 
@@ -71,13 +71,13 @@ class ChunkMetrics:
             "Replica file descriptors passed to local clients; their reads are not counted as bytes sent.",
             meter.handed_over.values().get("replicas", 0),
         )
-        yield times("dfs_chunk_read_seconds", "Read latency, including sending the data.", meter.reads.snapshot())
-        yield times(
+        yield histogram("dfs_chunk_read_seconds", "Read latency, including sending the data.", meter.reads.snapshot())
+        yield histogram(
             "dfs_chunk_write_seconds",
             "Chunk write latency, from the request to the acknowledgement of the whole chain.",
             meter.writes.snapshot(),
         )
-        yield times("dfs_chunk_sync_seconds", "Time to make a finished replica durable.", self.syncs.snapshot())
+        yield histogram("dfs_chunk_sync_seconds", "Time to make a finished replica durable.", self.syncs.snapshot())
         yield counter(
             "dfs_chunk_request_errors",
             "Requests that were rejected or failed, by error code.",

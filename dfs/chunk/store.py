@@ -32,7 +32,7 @@ from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
-from dfs.metrics import Times
+from dfs.metrics import Histogram
 from dfs.net.parts import DiskReport
 from dfs.system.file_handle import write_at
 
@@ -71,7 +71,7 @@ class FileStore:
         self.server_id, claimed = claim(data_dirs, cluster)
         self.changes = ReplicaChanges()
         self.fsync = fsync
-        self.syncs = Times()  # latency of making a finished replica durable
+        self.syncs = Histogram()  # latency of making a finished replica durable
         self.clock = clock
         self._lock = threading.Lock()
         self._index: dict[ChunkHandle, Entry] = {}

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from dfs.checksum import BLOCK_SIZE
 from dfs.errors import Overloaded
-from dfs.metrics import Times, Totals
+from dfs.metrics import CountersByLabel, Histogram
 
 STREAMS_MAX = 64  # concurrent chunk writes; more would only slow each other down
 READS_MAX = 256  # concurrent reads; each needs a thread and a descriptor, but no buffer
@@ -109,10 +109,10 @@ class ChunkMeter:
     """Request counters and latency histograms. Thread-safe."""
 
     def __init__(self) -> None:
-        self.reads, self.writes = Times(), Times()
-        self.bytes = Totals()  # in, out
-        self.handed_over = Totals()  # descriptors passed to local clients, whose reads are not counted
-        self.refused = Totals()  # by error code
+        self.reads, self.writes = Histogram(), Histogram()
+        self.bytes = CountersByLabel()  # in, out
+        self.handed_over = CountersByLabel()  # descriptors passed to local clients, whose reads are not counted
+        self.refused = CountersByLabel()  # by error code
         self._client_seen_s = float("-inf")
 
     def record_client_request(self) -> None:

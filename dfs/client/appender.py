@@ -28,7 +28,7 @@ from dfs.client.parallel import begin
 from dfs.client.plan import backoff_s, patience_s, pick
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard
 from dfs.client.rpc.masters import Masters
-from dfs.clock import Deadline, draw
+from dfs.clock import Deadline, random_fraction
 from dfs.errors import DfsError
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.log import get_logger
@@ -347,7 +347,7 @@ class Appender:
                 raise self._timeout_error(reason)
             attempt += 1
             if attempt > 1:
-                time.sleep(min(backoff_s(attempt, draw()), deadline.remaining_s()))
+                time.sleep(min(backoff_s(attempt, random_fraction()), deadline.remaining_s()))
 
     def _attempt(
         self, target: _Target, group: RecordGroup, records: tuple[Buffer, ...], deadline: Deadline

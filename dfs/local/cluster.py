@@ -145,7 +145,7 @@ class LocalCluster:
             wait_until_healthy(self.config, wanted, deadline, self._raise_if_died)
         except DeadlineExceeded as error:
             led = masters_with_leader(self.config)
-            words = {name: text for name, text in self.last_words().items() if name not in led}
+            words = {name: text for name, text in self.log_reasons().items() if name not in led}
             raise DeadlineExceeded("\n".join([error.message, *group_by_message(words)])) from None
 
     def log_tail(self, name: str, lines: int = LOG_TAIL_LINES, *, since: int = 0) -> str:
@@ -162,7 +162,7 @@ class LocalCluster:
         """Return the logged exit reason of each node in `died`; empty if there is none, as after SIGKILL."""
         return {name: exit_reason_in(self._last_lines(name)) for name in self.died()}
 
-    def last_words(self) -> dict[str, str]:
+    def log_reasons(self) -> dict[str, str]:
         """Return, by node, the logged reason why it exited or cannot join the cluster, formatted for display."""
         ended = {name: f"exited: {reason}" for name, reason in self.reasons().items() if reason}
         join_failures = {name: join_failure_in(self._last_lines(name)) for name in self.pids()}

@@ -26,7 +26,7 @@ from dfs.net.auth import ClusterKey
 from dfs.net.sockets import LOOK_AGAIN_S, MOVED_EVERY_S, LateAddresses
 from dfs.raft.log import RaftLog
 from dfs.system.descriptor_limit import raise_descriptor_limit
-from dfs.system.renewal import begin_anew
+from dfs.system.restart import restart_in_place
 
 DESCRIPTORS_WANTED = CONNECTIONS_MAX + 256  # 256 for the journal, Raft connections and logs
 RAFT_DIRECTORY = "raft"  # the subdirectory that the Raft log creates in the data directory
@@ -54,7 +54,7 @@ def run(config: ClusterConfig, name: str) -> None:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             must_restart = runner.run(_serve(config, master, key))
         if must_restart:
-            begin_anew()
+            restart_in_place()
     except DfsError as error:
         log.error("master_failed", code=error.code, reason=error.message)
         raise

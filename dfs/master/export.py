@@ -422,7 +422,7 @@ def install(state: MasterState, data_dir: Path, name: str) -> int:
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(parents=True, mode=0o700)
         checkpoints = CheckpointFolder(draft / "checkpoints", fsync=True)
-        file = checkpoints.folder / "imported.tmp"
+        file = checkpoints.root / "imported.tmp"
         write_checkpoint(file, CheckpointHead(PREVIOUS, LAST), state.dump(), fsync=True)
         size = file.stat().st_size
         checkpoints.publish(file, LAST[1])

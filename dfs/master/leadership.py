@@ -135,10 +135,10 @@ class Leadership:
             raise self.no_reply(command, reply)
         return reply
 
-    def prove(self, waiter: Waiter) -> None:
+    def read_index(self, waiter: Waiter) -> None:
         """Notify `waiter` when a linearizable read is safe (ReadIndex), or of the error (see `failure`)."""
         try:
-            self._log.prove(waiter)
+            self._log.read_index(waiter)
         except NotLeader:
             raise self.refusal() from None
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 from typing import Final
 
-from dfs.metrics import Times, TimesByLabel, Totals
+from dfs.metrics import CountersByLabel, Histogram, HistogramsByLabel
 
 LAG_INTERVAL_S: Final = 0.1  # sampling interval for event loop lag
 
@@ -15,10 +15,10 @@ class MasterMeter:
     """Request and event loop statistics, updated only from the master's event loop."""
 
     def __init__(self) -> None:
-        self.requests = TimesByLabel()  # by message
-        self.errors = Totals()  # by code
+        self.requests = HistogramsByLabel()  # by message
+        self.errors = CountersByLabel()  # by code
         self.in_progress: dict[str, int] = {}  # by message
-        self.loop_lag = Times()
+        self.loop_lag = Histogram()
         self.leaderships = 0  # number of times this master became the leader
 
     def begin(self, name: str) -> float:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import dfs
 from dfs.log import unexpected
-from dfs.net.metrics_port import Family, counter, gauge, times
+from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.net.parts import HealingStatus
 from dfs.raft.journal import CHECKPOINTS, SYNCS
 
@@ -75,8 +75,8 @@ class MasterMetrics:
         yield counter("dfs_master_leaderships", "Times this master became the leader.", self._meter.leaderships)
         if stale_s is not None:
             yield gauge("dfs_master_staleness_seconds", "Upper bound on the staleness of the local state.", stale_s)
-        yield times("dfs_master_journal_sync_seconds", "Time to write and fsync the journal.", SYNCS.snapshot())
-        yield times("dfs_master_checkpoint_seconds", "Time to write a checkpoint.", CHECKPOINTS.snapshot())
+        yield histogram("dfs_master_journal_sync_seconds", "Time to write and fsync the journal.", SYNCS.snapshot())
+        yield histogram("dfs_master_checkpoint_seconds", "Time to write a checkpoint.", CHECKPOINTS.snapshot())
         if checkpoint is not None:
             yield gauge("dfs_master_checkpoint_age_seconds", "Age of the newest checkpoint.", checkpoint.age_s)
             yield gauge("dfs_master_checkpoint_size_bytes", "Size of the newest checkpoint.", checkpoint.size)
@@ -84,7 +84,7 @@ class MasterMetrics:
 
     def _work(self) -> Iterator[Family]:
         meter = self._meter
-        yield times(
+        yield histogram(
             "dfs_master_request_seconds",
             "Request latency by message type; mutations include the wait for a quorum.",
             meter.requests.snapshots(),
@@ -100,7 +100,7 @@ class MasterMetrics:
         yield gauge(
             "dfs_master_connections", "Open connections of clients and chunk servers.", self._connection_count()
         )
-        yield times("dfs_master_loop_lag_seconds", "Event loop lag.", meter.loop_lag.snapshot())
+        yield histogram("dfs_master_loop_lag_seconds", "Event loop lag.", meter.loop_lag.snapshot())
         yield gauge("dfs_master_sessions", "Client sessions in the replicated state.", self._state.session_count)
 
     def _files(self) -> Iterator[Family]:

@@ -34,7 +34,7 @@ log = get_logger(__name__)
 
 
 class Pending(DirectFuture):
-    """The future reply to a request. The log calls `ended`, which passes the result or error to `on_end`."""
+    """The future reply to a request. The log calls `on_complete`, which passes the result or error to `on_end`."""
 
     __slots__ = ("_on_end", "begun_s", "deadline", "deadline_s", "message")
 
@@ -45,7 +45,7 @@ class Pending(DirectFuture):
         self.message, self.deadline, self.begun_s, self._on_end = message, deadline, begun_s, on_end
         self.deadline_s = deadline.at_s
 
-    def ended(self, result: Any, error: DfsError | None) -> None:
+    def on_complete(self, result: Any, error: DfsError | None) -> None:
         self._on_end(self, result, error)
 
 
@@ -130,7 +130,7 @@ class ProposalQueue:
             self._fail(change, self._leadership.no_reply(change.message, reply))
             return
         self._meter.end(name, change.begun_s, code)
-        change.give(reply)
+        change.set_result(reply)
 
     def _fail(self, change: Pending, error: Exception) -> None:
         code = error.code if isinstance(error, DfsError) else ""
@@ -145,7 +145,7 @@ class _FastPathRead:
     """A fast-path read, which waits for the leadership confirmation and replies without a future."""
 
     __slots__ = ("_answer", "_begun_s", "_message", "_queue", "_read", "deadline_s")
-    is_known = False  # never cancelled
+    is_done = False  # never cancelled
 
     def __init__(
         self, queue: ReadIndexQueue, message: Any, read: Read, answer: Callable[[Message], None], wait_s: float
@@ -154,7 +154,7 @@ class _FastPathRead:
         self._begun_s = queue.meter.begin(type(message).__name__)
         self.deadline_s = time.monotonic() + min(wait_s, BARRIER_TIMEOUT_S)
 
-    def ended(self, _result: Any, error: DfsError | None) -> None:
+    def on_complete(self, _result: Any, error: DfsError | None) -> None:
         queue, name = self._queue, type(self._message).__name__
         try:
             if error is not None:
@@ -197,7 +197,7 @@ class ReadIndexQueue:
                 if deadline.at_s <= now_s:
                     deadline.check("waiting for the masters")
                 waiting.deadline_s = min(deadline.at_s, now_s + BARRIER_TIMEOUT_S)
-                self.leadership.prove(waiting)
+                self.leadership.read_index(waiting)
         except Exception as error:  # noqa: BLE001 - the RPC server distinguishes rejections from bugs
             self._end(waiting, read, error)
         return waiting
@@ -218,9 +218,9 @@ class ReadIndexQueue:
                 return False
             waiting = _FastPathRead(self, message, read, answer, wait_s)
             try:
-                self.leadership.prove(waiting)
+                self.leadership.read_index(waiting)
             except DfsError as error:
-                waiting.ended(None, error)
+                waiting.on_complete(None, error)
             return True
 
         return take
@@ -239,6 +239,6 @@ class ReadIndexQueue:
             code = error.code
         self.meter.end(type(waiting.message).__name__, waiting.begun_s, code)
         if reply is not None:
-            waiting.give(reply)
+            waiting.set_result(reply)
         elif error is not None:
             waiting.fail(error)

@@ -39,29 +39,29 @@ class DirectFuture:
     """A future for a reply that runs its callbacks synchronously, in registration order, when it completes.
 
     An asyncio future would defer them to a later loop iteration, and a coroutine would need a task. Complete it once,
-    with `give` or `fail`. It is awaitable and must be used from a single event loop. `reply` is the result, or None if
-    it failed.
+    with `set_result` or `fail`. It is awaitable and must be used from a single event loop. `reply` is the result, or
+    None if it failed.
     """
 
-    __slots__ = ("_callbacks", "_error", "is_known", "reply")
+    __slots__ = ("_callbacks", "_error", "is_done", "reply")
 
     def __init__(self) -> None:
-        self.is_known = False
+        self.is_done = False
         self.reply: Message | None = None
         self._error: Exception | None = None
         self._callbacks: list[Callable[[DirectFuture], None]] = []
 
-    def give(self, reply: Message) -> None:
-        self.reply, self.is_known = reply, True
+    def set_result(self, reply: Message) -> None:
+        self.reply, self.is_done = reply, True
         self._run_callbacks()
 
     def fail(self, error: Exception) -> None:
-        self._error, self.is_known = error, True
+        self._error, self.is_done = error, True
         self._run_callbacks()
 
     def then(self, callback: Callable[[DirectFuture], None]) -> None:
         """Call `callback` with this future when it completes, or immediately if it already has."""
-        if self.is_known:
+        if self.is_done:
             callback(self)
         else:
             self._callbacks.append(callback)
@@ -74,10 +74,10 @@ class DirectFuture:
         return self.reply
 
     def __await__(self) -> Generator[Any, None, Message]:
-        if not self.is_known:
-            known = asyncio.get_running_loop().create_future()
-            self.then(lambda _: None if known.done() else known.set_result(None))
-            yield from known
+        if not self.is_done:
+            future = asyncio.get_running_loop().create_future()
+            self.then(lambda _: None if future.done() else future.set_result(None))
+            yield from future
         return self.result()
 
     def _run_callbacks(self) -> None:
@@ -355,7 +355,7 @@ class _ServerConnection(FrameConnection):
         context = RequestContext(self.peer, head.request_id, Deadline.after(seconds))
         answer = self._server.handler(message, context)
         if isinstance(answer, DirectFuture):
-            if answer.is_known:
+            if answer.is_done:
                 self._reply(head.request_id, self._outcome(answer, head, message))
                 return
             self._server.answers.add(answer)

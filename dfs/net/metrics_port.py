@@ -28,7 +28,7 @@ from prometheus_client.utils import floatToGoString
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger
-from dfs.metrics import BOUNDS_S, TimesSnapshot
+from dfs.metrics import BOUNDS_S, HistogramSnapshot
 from dfs.net.sockets import LOOK_AGAIN_S, AddressNotReady, address_text, listening_socket
 
 CONNECTIONS_MAX = 4
@@ -215,11 +215,13 @@ def _filled(family: GaugeMetricFamily | CounterMetricFamily, value: float | Labe
     return family
 
 
-def times(name: str, text: str, value: TimesSnapshot | Mapping[str, TimesSnapshot], label: str = "") -> Family:
+def histogram(
+    name: str, text: str, value: HistogramSnapshot | Mapping[str, HistogramSnapshot], label: str = ""
+) -> Family:
     """Return a histogram of seconds, or one for each value of a label."""
     family = HistogramMetricFamily(name, text, labels=(label,) if label else ())
     bounds = [*map(floatToGoString, BOUNDS_S), "+Inf"]
-    named: Mapping[str, TimesSnapshot] = {"": value} if isinstance(value, TimesSnapshot) else value
+    named: Mapping[str, HistogramSnapshot] = {"": value} if isinstance(value, HistogramSnapshot) else value
     for key, snapshot in named.items():
         buckets = list(zip(bounds, snapshot.counts, strict=True))
         family.add_metric((key,) if label else (), buckets, snapshot.sum_s)

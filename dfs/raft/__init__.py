@@ -26,5 +26,5 @@ The path of a write:
 A read appends nothing: the leader confirms its leadership with a ReadIndex round (`rounds`).
 
 In addition, `membership` keeps a master with an empty disk from voting, `identity` tracks the disk of each master,
-`records` defines the journal's file format, and `folder` reads the data directory of a stopped master.
+`records` defines the journal's file format, and `offline` reads the data directory of a stopped master.
 """

@@ -152,18 +152,18 @@ class CheckpointFolder:
     """The directory that holds the newest checkpoint and the previous one."""
 
     def __init__(self, directory: Path, *, fsync: bool) -> None:
-        self.folder = directory
+        self.root = directory
         self.fsync = fsync
         make_directory(directory)
         for leftover in directory.glob("*.tmp"):
             leftover.unlink()
 
     def path(self, index: int) -> Path:
-        return self.folder / f"checkpoint-{index:020d}.dfs"
+        return self.root / f"checkpoint-{index:020d}.dfs"
 
     def indexes(self) -> list[int]:
         """Return the log indexes of the checkpoints, oldest first."""
-        names = (_FILE_NAME.fullmatch(name) for name in os.listdir(self.folder))  # noqa: PTH208 - names are enough
+        names = (_FILE_NAME.fullmatch(name) for name in os.listdir(self.root))  # noqa: PTH208 - names are enough
         return sorted(int(name[1]) for name in names if name)
 
     def find(self, index: int | None = None) -> CheckpointFile | None:
@@ -184,7 +184,7 @@ class CheckpointFolder:
         """Rename a finished file into place, and delete all but the two newest checkpoints."""
         draft.rename(self.path(index))
         if self.fsync:
-            sync_directory(self.folder)
+            sync_directory(self.root)
         for old in self.indexes()[:-KEPT]:
             self.path(old).unlink(missing_ok=True)
 
@@ -243,7 +243,7 @@ class CheckpointWriter:
         else:
             code = os.waitstatus_to_exitcode(status)
             why = os.strerror(code) if 0 < code < _EXIT_NOT_OS else f"exit status {code}"
-            _log.error("checkpoint_failed", index=self.index, folder=str(self._directory.folder), why=why)
+            _log.error("checkpoint_failed", index=self.index, folder=str(self._directory.root), why=why)
         return not status
 
     def stop(self) -> None:
@@ -256,7 +256,7 @@ class CheckpointWriter:
             self._draft(self.index).unlink(missing_ok=True)
 
     def _draft(self, index: int) -> Path:
-        return self._directory.folder / f"checkpoint-{index:020d}.tmp"
+        return self._directory.root / f"checkpoint-{index:020d}.tmp"
 
 
 def _run_child(
@@ -271,7 +271,7 @@ def _run_child(
         os.closerange(3, min(os.sysconf("SC_OPEN_MAX"), 1 << 20))
         gc.disable()
         os.nice(10)
-        draft = directory.folder / f"checkpoint-{head.index:020d}.tmp"
+        draft = directory.root / f"checkpoint-{head.index:020d}.tmp"
         write_checkpoint(draft, head, _while_child_of(parent, dump()), fsync=directory.fsync)
         _check_parent(parent)  # after a restart of the master, the temporary file may belong to its new child
         directory.publish(draft, head.index)
@@ -327,7 +327,7 @@ class CheckpointReceiver:
 
     def __init__(self, directory: CheckpointFolder) -> None:
         self._directory = directory
-        self._draft = directory.folder / "received.tmp"
+        self._draft = directory.root / "received.tmp"
         self._file: BinaryIO | None = None
         self._index = self._offset = self._synced = 0
 

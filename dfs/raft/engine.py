@@ -209,7 +209,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             dynamicMembershipChange=False,
             logCompactionMinEntries=_ENDLESS,
             logCompactionMinTime=_ENDLESS,
-            fullDumpFile=str(directory.folder),
+            fullDumpFile=str(directory.root),
             serializer=lambda *_: None,
             deserializer=lambda *_: None,
             onStateChanged=self._change_role,
@@ -611,7 +611,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         try:
             directory.publish(installation.draft, installation.head.index)
         except OSError as error:
-            self.fail(disk_error(error, directory.folder, "storing a checkpoint"))
+            self.fail(disk_error(error, directory.root, "storing a checkpoint"))
         try:
             self._begin_log(directory.path(installation.head.index), installation.head)
         except StorageCorrupt as error:
@@ -630,7 +630,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             if first != 1:
                 raise StorageCorrupt(
                     f"the Raft journal starts at index {first} and the checkpoint before it is missing in "
-                    f"{self.checkpoints.directory.folder}; put the checkpoint back, or {RECOVERY_ADVICE}"
+                    f"{self.checkpoints.directory.root}; put the checkpoint back, or {RECOVERY_ADVICE}"
                 )
             return
         try:

@@ -29,7 +29,7 @@ import msgspec
 
 from dfs.errors import DfsError, DiskFailed, DiskFull, InternalError, StorageCorrupt
 from dfs.log import get_logger
-from dfs.metrics import Times
+from dfs.metrics import Histogram
 from dfs.raft import records
 from dfs.raft.records import (
     FORMAT_FIRST,
@@ -55,8 +55,8 @@ _INITIAL_LATENCY_S = 0.1  # pessimistic initial average: a disk counts as fast o
 _SPARE = "next.tmp"
 SPARE_THREAD: Final = "raft-journal-spare"  # name of the thread that preallocates the next segment
 
-SYNCS: Final = Times()  # latency of each journal write with its fdatasync
-CHECKPOINTS: Final = Times()  # duration of each checkpoint, from the fork until the file is published
+SYNCS: Final = Histogram()  # latency of each journal write with its fdatasync
+CHECKPOINTS: Final = Histogram()  # duration of each checkpoint, from the fork until the file is published
 _log = get_logger(__name__)
 Post = Callable[..., object]  # loop.call_soon_threadsafe
 

@@ -62,10 +62,10 @@ class _FutureWaiter:
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     @property
-    def is_known(self) -> bool:
+    def is_done(self) -> bool:
         return self.future.done()
 
-    def ended(self, result: Any, error: DfsError | None) -> None:
+    def on_complete(self, result: Any, error: DfsError | None) -> None:
         if error is None:
             self.future.set_result(result)
         else:
@@ -76,12 +76,12 @@ class _AgeQueryWaiter:
     """A `Waiter` that answers a follower's `AgeQuery` when the next ReadIndex round succeeds."""
 
     deadline_s = _NEVER_S
-    is_known = False
+    is_done = False
 
     def __init__(self, answer: Callable[[], None]) -> None:
         self._answer = answer
 
-    def ended(self, _result: Any, error: DfsError | None) -> None:
+    def on_complete(self, _result: Any, error: DfsError | None) -> None:
         if error is None:
             self._answer()
 
@@ -262,8 +262,8 @@ class RaftLog:
         ended, self._ended = self._ended, []
         for waiter, result, error in ended:
             try:
-                if not waiter.is_known:
-                    waiter.ended(result, error)
+                if not waiter.is_done:
+                    waiter.on_complete(result, error)
             except Exception:  # a bug in one waiter must not affect the others
                 log.exception("waiter_failed")
 
@@ -285,7 +285,7 @@ class RaftLog:
         batch: list[_Proposal] = []
         size = 0
         for proposal in queued:
-            if proposal.waiter.is_known:  # cancelled or timed out: drop the command
+            if proposal.waiter.is_done:  # cancelled or timed out: drop the command
                 self._pending_size -= len(proposal.command)
                 continue
             if size + len(proposal.command) > ENTRY_SIZE_GOAL and batch:
@@ -326,7 +326,7 @@ class RaftLog:
         self._next_expiry_s = _NEVER_S
         for proposal in (*self._proposals, *self._queued):
             waiter = proposal.waiter
-            if waiter.is_known:
+            if waiter.is_done:
                 continue
             if waiter.deadline_s <= now:
                 error = OutcomeUnknown("no quorum of masters confirmed the change in time; check that they are running")
@@ -354,10 +354,10 @@ class RaftLog:
 
     async def read_barrier(self, timeout_s: float) -> None:
         wait = _FutureWaiter(time.monotonic() + timeout_s)
-        self.prove(wait)
+        self.read_index(wait)
         await wait.future
 
-    def prove(self, waiter: Waiter) -> None:
+    def read_index(self, waiter: Waiter) -> None:
         if not self.is_leader:
             raise self._not_leader()
         if len(self._reads) + len(self._reads_in_round) >= PENDING_READS_MAX:

@@ -164,7 +164,7 @@ class MessageFilter:
         except ProtocolError:
             raise
         except OSError as error:  # while a checkpoint was being received
-            self._fail(disk_error(error, self._engine.checkpoints.directory.folder, "storing a checkpoint"))
+            self._fail(disk_error(error, self._engine.checkpoints.directory.root, "storing a checkpoint"))
         except MemoryError:
             self._fail(out_of_memory("handling a Raft message"))
         except Exception as error:  # noqa: BLE001 - see above

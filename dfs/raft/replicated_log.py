@@ -82,10 +82,10 @@ class Waiter(Protocol):
         """The `time.monotonic()` value at which the operation times out."""
 
     @property
-    def is_known(self) -> bool:
+    def is_done(self) -> bool:
         """Whether the operation has finished or was cancelled. The log drops a cancelled command that is queued."""
 
-    def ended(self, result: Any, error: DfsError | None) -> None:
+    def on_complete(self, result: Any, error: DfsError | None) -> None:
         """Receive the result or the error. This method must not raise or call the log."""
 
 
@@ -110,7 +110,7 @@ class ReplicatedLog(Protocol):
     def submit(self, command: bytes, waiter: Waiter) -> None:
         """Propose a command with a callback. An immediate rejection is raised; any other outcome goes to `waiter`."""
 
-    def prove(self, waiter: Waiter) -> None:
+    def read_index(self, waiter: Waiter) -> None:
         """Run `read_barrier` with a callback, in the manner of `submit`. The result is None."""
 
     @property

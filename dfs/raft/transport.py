@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
-from dfs.clock import draw
+from dfs.clock import random_fraction
 from dfs.errors import AuthenticationFailed, ProtocolError
 from dfs.feature_level import LEVEL
 from dfs.log import get_logger
@@ -121,7 +121,7 @@ class RaftTransport:
             except Exception:  # noqa: BLE001 - task entry point: if it ended, these two masters would never reconnect
                 _log.exception("raft_dial_failed", peer=peer)
                 self._back_off(peer)
-            await asyncio.sleep(RETRY_MIN_S + draw() * (RETRY_MAX_S - RETRY_MIN_S))
+            await asyncio.sleep(RETRY_MIN_S + random_fraction() * (RETRY_MAX_S - RETRY_MIN_S))
 
     def _back_off(self, peer: str) -> None:
         self._dial_after_s[peer] = time.monotonic() + REFUSED_RETRY_S

@@ -111,7 +111,7 @@ def test_direct_future_replies_reach_their_calls() -> None:
         promise = DirectFuture()
         match int(message.path) % 3:
             case 0:
-                promise.give(Done())
+                promise.set_result(Done())
             case 1:
                 promise.fail(Conflict(message.path))
             case _:
@@ -125,7 +125,7 @@ def test_direct_future_replies_reach_their_calls() -> None:
         await until(lambda: len(waiting) == count // 3 and sum(call.done() for call in calls) == 2 * count // 3)
         for number, promise in enumerate(reversed(waiting)):
             if number % 2:
-                promise.give(Done())
+                promise.set_result(Done())
             else:
                 promise.fail(ZeroDivisionError("a bug"))
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
@@ -216,7 +216,7 @@ def test_close_answers_the_pending_fast_path_request() -> None:
 def test_many_immediate_replies_do_not_overflow_the_stack() -> None:
     def answer(message: Message, context: RequestContext) -> DirectFuture:
         promise = DirectFuture()
-        promise.give(Done())
+        promise.set_result(Done())
         return promise
 
     async def work(server: AioServer) -> None:
@@ -249,7 +249,7 @@ def test_immediate_replies_respect_backpressure_and_yield_to_the_loop() -> None:
         given += 1
         of_turn += 1
         promise = DirectFuture()
-        promise.give(reply)
+        promise.set_result(reply)
         return promise
 
     async def work(server: AioServer) -> None:
@@ -319,7 +319,7 @@ def test_close_waits_for_pending_replies() -> None:
         await until(lambda: connection._is_stopping)
         assert connection.is_open
         assert not closing.done()
-        promise.give(Done())
+        promise.set_result(Done())
         assert await call == Done()
         await closing
         await channel.close()

@@ -292,10 +292,10 @@ class Caller:
         self._is_broken = is_broken
 
     @property
-    def is_known(self) -> bool:
+    def is_done(self) -> bool:
         return bool(self.told)
 
-    def ended(self, result: object, error: DfsError | None) -> None:
+    def on_complete(self, result: object, error: DfsError | None) -> None:
         self.told.append((result, error))
         if self._is_broken:
             raise ZeroDivisionError
@@ -309,14 +309,14 @@ def test_each_waiter_completes_once_even_if_another_raises() -> None:
         for caller in callers[:2]:
             log.submit(b"change", caller)
         for caller in callers[2:]:
-            log.prove(caller)
+            log.read_index(caller)
         await wait_until(lambda: all(caller.told for caller in callers), "all waiters complete")
         assert [caller.told[0] for caller in callers] == [(1, None), (2, None), (None, None), (None, None)]
         for other in [other for other in group.logs if group.logs[other] is not log]:
             group.isolate(other)
         late = [Caller(0.1), Caller(0.1)]
         log.submit(b"late", late[0])
-        log.prove(late[1])
+        log.read_index(late[1])
         await wait_until(lambda: all(caller.told for caller in late), "both waiters time out")
         await wait_until(lambda: not log.is_leader, "the leader steps down")
         await asyncio.sleep(0)

@@ -24,7 +24,7 @@ from dfs.checksum import (
     crc_of_zeros,
     edges_of,
     first_bad_block,
-    first_bad_cut,
+    first_bad_range_block,
 )
 
 sizes = st.one_of(
@@ -111,7 +111,7 @@ def test_any_range_is_verified_by_the_checksums_of_its_blocks(size: int, where: 
     offset = int(size * where)
     length = max(1, int((size - offset) * share))
     checksums, edges = cut(data, offset, length)
-    assert first_bad_cut(memoryview(data)[offset : offset + length], offset, size, checksums, edges) is None
+    assert first_bad_range_block(memoryview(data)[offset : offset + length], offset, size, checksums, edges) is None
 
 
 @given(size=sizes.filter(bool), where=st.floats(0, 1, exclude_max=True), at=st.floats(0, 1, exclude_max=True))
@@ -123,18 +123,18 @@ def test_a_flipped_bit_in_a_range_or_in_its_edges_names_its_block(size: int, whe
     damaged = bytearray(data)
     position = offset + int(length * at)
     damaged[position] ^= 4
-    found = first_bad_cut(memoryview(damaged)[offset : offset + length], offset, size, checksums, edges)
+    found = first_bad_range_block(memoryview(damaged)[offset : offset + length], offset, size, checksums, edges)
     assert found == position // BLOCK_SIZE - offset // BLOCK_SIZE
     wrong_edges = bytes([edges[0] ^ 1]) + edges[1:]
-    assert first_bad_cut(memoryview(data)[offset : offset + length], offset, size, checksums, wrong_edges) == 0
+    assert first_bad_range_block(memoryview(data)[offset : offset + length], offset, size, checksums, wrong_edges) == 0
 
 
 def test_wrong_data_or_checksum_count_is_rejected() -> None:
     data = sample(200_000)
     checksums, edges = cut(data, 70_000, 5_000)
-    assert first_bad_cut(memoryview(data)[70_001:75_001], 70_000, len(data), checksums, edges) == 0
-    assert first_bad_cut(memoryview(data)[70_000:75_000], 70_000, len(data), checksums + checksums, edges) == 0
-    assert first_bad_cut(memoryview(data)[70_000:75_000], 70_000, len(data), b"", edges) == 0
+    assert first_bad_range_block(memoryview(data)[70_001:75_001], 70_000, len(data), checksums, edges) == 0
+    assert first_bad_range_block(memoryview(data)[70_000:75_000], 70_000, len(data), checksums + checksums, edges) == 0
+    assert first_bad_range_block(memoryview(data)[70_000:75_000], 70_000, len(data), b"", edges) == 0
 
 
 @given(

@@ -24,7 +24,7 @@ from dfs.errors import ConfigError, NotFound
 from dfs.ids import ChunkHandle, new_server_id
 from dfs.log import get_logger, unexpected
 from dfs.master.metrics import MasterMetrics, healing_families
-from dfs.metrics import BOUNDS_S, LABELS_MAX, OTHER, Times, TimesByLabel, Totals
+from dfs.metrics import BOUNDS_S, LABELS_MAX, OTHER, CountersByLabel, Histogram, HistogramsByLabel
 from dfs.net.auth import ClusterKey
 from dfs.net.messages import Heartbeat, Stat
 from dfs.net.metrics_port import (
@@ -67,7 +67,7 @@ def master_page(trio: MasterTrio, name: str) -> Samples:
 
 
 def test_times_fall_into_the_buckets_that_hold_them() -> None:
-    times = Times()
+    times = Histogram()
     for seconds in (0.0, BOUNDS_S[0], 0.003, 99.0):
         times.observe(seconds)
     snapshot = times.snapshot()
@@ -78,7 +78,7 @@ def test_times_fall_into_the_buckets_that_hold_them() -> None:
 
 
 def test_label_cardinality_is_bounded() -> None:
-    totals, by_label = Totals(), TimesByLabel()
+    totals, by_label = CountersByLabel(), HistogramsByLabel()
     for number in range(2 * LABELS_MAX):
         totals.add(f"code{number}", 2)
         by_label.observe(f"message{number}", 0.1)
@@ -88,7 +88,7 @@ def test_label_cardinality_is_bounded() -> None:
 
 
 def test_concurrent_updates_are_not_lost() -> None:
-    times, totals = Times(), Totals()
+    times, totals = Histogram(), CountersByLabel()
 
     def work() -> None:
         for _ in range(5000):
@@ -193,7 +193,7 @@ def chunk_metrics() -> tuple[ChunkMetrics, ChunkService, LeaderConnection]:
     service = ChunkService(store=MemoryStore(new_server_id(), 1000), key=key, name="c1", address="127.0.0.1:1")
     leader = LeaderConnection(["127.0.0.1:2"], key)
     metrics = ChunkMetrics(
-        name="c1", cluster="test", service=service, syncs=Times(), leader=leader, now_s=lambda: 107.0
+        name="c1", cluster="test", service=service, syncs=Histogram(), leader=leader, now_s=lambda: 107.0
     )
     return metrics, service, leader
 

@@ -256,7 +256,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     from dfs.master.export import export_lines
     from dfs.master.raft_state import MasterState
     from dfs.raft.checkpoint import read_pieces, verify_checkpoint
-    from dfs.raft.folder import read_folder
+    from dfs.raft.offline import read_folder
 
     file = "-" if is_stdout(file) else file
     if file != "-":

@@ -16,7 +16,7 @@ import click
 
 from dfs import __version__
 from dfs.cli import exit_codes, output
-from dfs.cli.cluster.status import ask_masters, is_intentionally_offline, last_words_here
+from dfs.cli.cluster.status import ask_masters, is_intentionally_offline, local_log_reasons
 from dfs.cli.context import Cli, default_config
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.client import DfsClient
@@ -157,7 +157,7 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
         what = "no master answers, but this machine has its own cluster"
         yield warn("config", str(cli.settings_path), what, "commands use the cluster in your settings", hint)
     unlisted = _unlisted_leader(client, masters)
-    last_words = last_words_here(config)
+    log_reasons = local_log_reasons(config)
     rafts: dict[str, DfsError | None] = {}
     if config is not None:
         nodes = {node.name: node.address for node in config.nodes.values()}
@@ -168,14 +168,14 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
             for name, pong in zip(nodes, pongs, strict=True)
             if pong.error is None or name not in excused
         }
-        yield from diagnose_nodes(answers, __version__, last_words)
+        yield from diagnose_nodes(answers, __version__, log_reasons)
         reported = [name for name, answer in answers.items() if answer.error is not None]
-        last_words = {name: words for name, words in last_words.items() if name not in reported}
+        log_reasons = {name: words for name, words in log_reasons.items() if name not in reported}
         rafts = _reach({master.name: master.raft_address for master in config.masters})
     if unlisted:
         yield outdated_config_finding(unlisted, "the settings" if config is None else str(config.source))
     else:
-        yield from diagnose_masters(masters, {one.name: one.error for one in unresponsive}, rafts, last_words)
+        yield from diagnose_masters(masters, {one.name: one.error for one in unresponsive}, rafts, log_reasons)
         if not any(master.role == "leader" for master in masters):
             yield from diagnose_empty_masters(masters, config)
             return
@@ -184,7 +184,7 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     except DfsError as error:
         yield fail("servers", "leader", error.message, "the chunk servers are not known", "try again")
         return
-    yield from diagnose_cluster(status, report, config, last_words)
+    yield from diagnose_cluster(status, report, config, log_reasons)
     yield from diagnose_state(masters, asked_ms, status, config)
 
 

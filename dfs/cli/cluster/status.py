@@ -50,10 +50,10 @@ def status_command(cli: Cli, as_json: bool) -> None:
     raise click.exceptions.Exit(health.exit_code)
 
 
-def last_words_here(config: ClusterConfig | None) -> dict[str, str]:
+def local_log_reasons(config: ClusterConfig | None) -> dict[str, str]:
     """Return why each local `dfs up` daemon exited or was excluded, by name; empty for another user's cluster."""
     try:
-        return {} if config is None else LocalCluster(config).last_words()
+        return {} if config is None else LocalCluster(config).log_reasons()
     except (DfsError, OSError):
         return {}
 
@@ -77,7 +77,7 @@ class Health:
     """The masters' responses and the health derived from them.
 
     `cluster` is None if no leader responded, and `error` then has the reason. `config` is None without a cluster.ini.
-    `clocks` lists the skewed clocks. `last_words` maps local daemons to their logged reason for exiting or being
+    `clocks` lists the skewed clocks. `log_reasons` maps local daemons to their logged reason for exiting or being
     excluded.
     """
 
@@ -87,12 +87,12 @@ class Health:
     error: DfsError | None
     clocks: Sequence[SkewedClock]
     config: ClusterConfig | None
-    last_words: Mapping[str, str]
+    log_reasons: Mapping[str, str]
 
     @classmethod
     def ask(cls, client: DfsClient, config: ClusterConfig | None) -> Health:
         """Query each master for its own status, and the leader for the cluster status."""
-        last_words = last_words_here(config)
+        log_reasons = local_log_reasons(config)
         masters, unresponsive, asked_ms = ask_masters(client, config)
         cluster, error = None, None
         if unresponsive and not any(master.leader for master in masters):
@@ -105,7 +105,7 @@ class Health:
         if cluster is not None and not any(master.role == "leader" for master in masters):  # a leader was just elected
             masters, unresponsive, asked_ms = ask_masters(client, config)
         clocks = skewed_clocks(masters, asked_ms, () if cluster is None else cluster.servers)
-        return cls(masters, unresponsive, cluster, error, clocks, config, last_words)
+        return cls(masters, unresponsive, cluster, error, clocks, config, log_reasons)
 
     @property
     def problems(self) -> list[str]:
@@ -192,7 +192,7 @@ class Health:
         if self.cluster is not None and self.config is not None:
             heard = {server.info.name for server in self.cluster.servers if server.state in ("alive", "slow")}
             away += [server.name for server in self.config.chunk_servers if server.name not in heard]
-        return {name: self.last_words[name] for name in away if name in self.last_words}
+        return {name: self.log_reasons[name] for name in away if name in self.log_reasons}
 
     @property
     def verdict(self) -> str:

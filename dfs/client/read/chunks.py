@@ -25,7 +25,7 @@ from dfs.client.plan import Located, Relocate, ServerHealth, backoff_s, patience
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, exchange, stalled
-from dfs.clock import Deadline, draw
+from dfs.clock import Deadline, random_fraction
 from dfs.errors import DfsError, Retry
 from dfs.ids import id_text
 from dfs.log import get_logger
@@ -125,7 +125,7 @@ class ReplicaReader:
             if not is_retryable:
                 raise _unreadable(reading, path)
             rounds += 1
-            time.sleep(min(backoff_s(rounds, draw()), reading.deadline.remaining_s()))
+            time.sleep(min(backoff_s(rounds, random_fraction()), reading.deadline.remaining_s()))
             reading.cancellation.check()
             if reading.deadline.has_passed:  # before or during the backoff
                 raise _unreadable(reading, path)

@@ -18,7 +18,7 @@ from dfs.checksum import (
     covering,
     crc32c,
     first_bad_block,
-    first_bad_cut,
+    first_bad_range_block,
 )
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ReadPlan
@@ -110,7 +110,7 @@ def check_range(extent: LocatedExtent, address: str, offset: int, data: memoryvi
         return  # block checksums would only be needed to locate an error
     if len(reply.edges) != EDGES_SIZE:
         raise _wrong_size(address, len(data), len(data))
-    bad = first_bad_cut(data, offset, extent.chunk_length, reply.checksums, reply.edges)
+    bad = first_bad_range_block(data, offset, extent.chunk_length, reply.checksums, reply.edges)
     if bad is not None:
         raise corrupt(extent, address, offset - offset % BLOCK_SIZE + bad * BLOCK_SIZE)
     if len(data) == extent.chunk_length:

@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeVar
 
 from dfs.client.plan import MASTERS_MAX, MasterRound, attempt_timeout_s, backoff_s
 from dfs.client.rpc.connections import ChannelPool, ForkGuard, exchange, next_request_id, receive_answer, send_call
-from dfs.clock import Deadline, boot_s, draw
+from dfs.clock import Deadline, boot_s, random_fraction
 from dfs.config import way_to_start
 from dfs.errors import (
     ConnectionFailed,
@@ -183,7 +183,7 @@ class Masters:
                 return final, history.is_uncertain
             history.retries += 1
             self._check_retry(message, deadline, history)
-            time.sleep(min(backoff_s(history.retries, draw()), deadline.remaining_s()))
+            time.sleep(min(backoff_s(history.retries, random_fraction()), deadline.remaining_s()))
 
     def _ask_leader(self, message: m.Message, deadline: Deadline) -> m.Message | _InFlight | None:
         """Try the fast path: send the request to the known leader over an idle connection and return the reply.

@@ -25,7 +25,7 @@ from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.client.write.allocation import Allocator, ChunkReserve
 from dfs.client.write.chunks import ChunkNotWritten, ChunkSource, ChunkWriter, sync_s
 from dfs.client.write.sparse import FileData, extents_around, select_holes
-from dfs.clock import draw
+from dfs.clock import random_fraction
 from dfs.feature_level import LEVEL_HOLES
 from dfs.formatting import shell_quote
 from dfs.ids import ChunkHandle, ServerId, SessionId
@@ -311,7 +311,7 @@ class Upload(Caller):
                     f"bytes {part.offset} to {part.offset + part.length} of {path!r} could not be stored on any chain "
                     f"of chunk servers ({summary}); see `dfs status` for servers that are down or full"
                 )
-            time.sleep(backoff_s(len(failures), draw()))
+            time.sleep(backoff_s(len(failures), random_fraction()))
 
     # --- checks before a large upload -----------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from itertools import takewhile
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.healing.repair import CopyLoad, CopyPlan
 from dfs.master.healing.survey import Work
-from dfs.net.parts import COPY_GAVE_WAY, CopyFailure
+from dfs.net.parts import COPY_PREEMPTED, CopyFailure
 
 RESEND_BEATS = 2  # resend an order after this many heartbeats that do not list it
 UNSEEN_MAX_S = 15.0  # an order not listed in a heartbeat for this long is lost (longer if heartbeats are infrequent)
@@ -157,7 +157,7 @@ class CopyOrders:
         failed = []
         for failure in failures:
             order = self._pop(server_id, failure.handle)
-            if order is None or failure.code == COPY_GAVE_WAY:
+            if order is None or failure.code == COPY_PREEMPTED:
                 continue
             failed.append(order)
             failure_history = self._record_failure(failure.handle, now_s)

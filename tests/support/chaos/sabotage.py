@@ -71,7 +71,7 @@ def _read_barrier() -> contextlib.AbstractContextManager[Any]:
             return wait(self, message, read, deadline)
         known = DirectFuture()
         try:
-            known.give(read(message))
+            known.set_result(read(message))
         except DfsError as error:
             known.fail(error)
         return known
@@ -89,7 +89,7 @@ def _block_checksums() -> contextlib.AbstractContextManager[Any]:
     stack = contextlib.ExitStack()
     for module, name in (
         (read_requests, "first_bad_block"),
-        (read_requests, "first_bad_cut"),
+        (read_requests, "first_bad_range_block"),
         (local_reads, "first_bad_block"),
     ):
         stack.enter_context(mock.patch.object(module, name, return_value=None))

@@ -218,7 +218,7 @@ class MemoryLog:
             raise NotLeader(f"master {self.name} is not the leader")
         self._tell_later(waiter, self.propose(command, waiter.deadline_s - time.monotonic()))
 
-    def prove(self, waiter: Waiter) -> None:
+    def read_index(self, waiter: Waiter) -> None:
         if not self._is_leader:
             raise NotLeader(f"master {self.name} is not the leader")
         self._tell_later(waiter, self.read_barrier(waiter.deadline_s - time.monotonic()))
@@ -230,8 +230,8 @@ class MemoryLog:
                 result = await work
             except DfsError as error:
                 failure = error
-            if not waiter.is_known:
-                waiter.ended(result, failure)
+            if not waiter.is_done:
+                waiter.on_complete(result, failure)
 
         task = asyncio.get_running_loop().create_task(tell())
         self._tasks.add(task)

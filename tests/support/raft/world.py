@@ -265,7 +265,7 @@ class RaftWorld:
             (link, "time", time),
             (link, "os", system),
             (transport, "time", time),
-            (transport, "draw", uniform),
+            (transport, "random_fraction", uniform),
             (membership, "os", system),
             (raft_journal, "os", system),
             (identity, "os", system),

@@ -114,7 +114,7 @@ def test_server_restarts_to_use_a_late_mounted_disk(
 
     restarts = list[int]()
     monkeypatch.setattr(daemon, "DiskMonitor", mount)
-    monkeypatch.setattr(daemon, "begin_anew", lambda: restarts.append(1))
+    monkeypatch.setattr(daemon, "restart_in_place", lambda: restarts.append(1))
     run(config, "c1")
     assert restarts == [1]
 

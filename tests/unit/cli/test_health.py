@@ -25,7 +25,7 @@ from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]
 CONFIG = parse_config(DEFAULT_CONFIG.read_text("utf-8"), Path("/srv/cluster.ini"))
-LAST_WORDS = {"m2": "exited: cluster.ini lacks master m3", "m3": "its log says: this disk was replaced"}
+LOG_REASONS = {"m2": "exited: cluster.ini lacks master m3", "m3": "its log says: this disk was replaced"}
 
 
 def change_masters(client: MemoryClient, **changes: Any) -> None:
@@ -240,12 +240,12 @@ def test_exit_reason_of_a_local_daemon_is_shown(
 ) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
     client.masters[1] = ("127.0.0.1:7402", ConnectionFailed("nobody listens"))
-    monkeypatch.setattr(LocalCluster, "last_words", lambda _self: LAST_WORDS)
+    monkeypatch.setattr(LocalCluster, "log_reasons", lambda _self: LOG_REASONS)
     first, second, third, *_ = run("status").output.splitlines()
     assert first == "degraded: master m2 does not answer"
     assert second == "m2: exited: cluster.ini lacks master m3"
     assert third == "", "m3 has recovered"
-    assert json.loads(run("status", "--json").output)["reasons"] == {"m2": LAST_WORDS["m2"]}
+    assert json.loads(run("status", "--json").output)["reasons"] == {"m2": LOG_REASONS["m2"]}
 
 
 def test_master_without_leader_contact_degrades_the_cluster(client: MemoryClient, run: Run) -> None:
@@ -257,16 +257,16 @@ def test_failed_election_shows_its_reason(
     client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
-    monkeypatch.setattr(LocalCluster, "last_words", lambda _self: LAST_WORDS)
+    monkeypatch.setattr(LocalCluster, "log_reasons", lambda _self: LOG_REASONS)
     change_masters(client, role="follower", leader="")
-    assert f"m3: {LAST_WORDS['m3']}" in run("status").output.splitlines()
+    assert f"m3: {LOG_REASONS['m3']}" in run("status").output.splitlines()
 
 
 def test_master_rejected_by_its_peers_degrades_the_cluster(
     client: MemoryClient, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
-    monkeypatch.setattr(LocalCluster, "last_words", lambda _self: LAST_WORDS)
+    monkeypatch.setattr(LocalCluster, "log_reasons", lambda _self: LOG_REASONS)
     change_masters(client, role=("leader", "follower", "joining"))
     result = run("status")
     assert result.exit_code == 1

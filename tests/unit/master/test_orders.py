@@ -22,7 +22,7 @@ from dfs.master.healing.repair import CopyPlan
 from dfs.master.healing.servers import LatencyStats, slow_servers
 from dfs.master.healing.survey import Work
 from dfs.master.state.views import ChunkView
-from dfs.net.parts import COPY_GAVE_WAY, CopyFailure
+from dfs.net.parts import COPY_PREEMPTED, CopyFailure
 
 TARGET, SOURCE, OTHER = (ServerId(bytes([number]) * 16) for number in (1, 2, 3))
 CHUNK = ChunkView(100, 5, 3, (SOURCE, OTHER), 1)
@@ -115,7 +115,7 @@ def test_backoff_doubles_up_to_its_limit() -> None:
 def test_preempted_order_is_not_a_failure() -> None:
     queue = CopyOrders()
     queue.add(plan(), 0.0)
-    assert queue.fail(TARGET, [CopyFailure(handle(1), COPY_GAVE_WAY, "gave way")], 0.0) == []
+    assert queue.fail(TARGET, [CopyFailure(handle(1), COPY_PREEMPTED, "gave way")], 0.0) == []
     assert handle(1) not in queue
     assert queue.failure_history(handle(1)) is None
 

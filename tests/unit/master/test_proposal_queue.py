@@ -48,7 +48,7 @@ class FakeLeadership:
         self.submitted.append((command, waiter))
 
     def end(self, result: object, error: DfsError | None = None) -> None:
-        self.submitted.pop(0)[1].ended(result, error)
+        self.submitted.pop(0)[1].on_complete(result, error)
 
     def failure(self, error: DfsError) -> DfsError:
         return NotLeader("ask m2") if isinstance(error, NotLeader) else error
@@ -98,7 +98,7 @@ def run(test: Callable[[Changes], Any]) -> None:
 def test_mutation_is_answered_from_the_log_callback() -> None:
     async def test(changes: Changes) -> None:
         first, second = changes.ask("/a"), changes.ask("/b")
-        assert not first.is_known
+        assert not first.is_done
         assert changes.meter.in_progress == {"Touch": 2}
         changes.leadership.end(Done())
         changes.leadership.end(ErrorReply.of(NotFound("no such thing")))
@@ -131,7 +131,7 @@ def test_log_errors_are_passed_to_the_client(error: DfsError, expected: str) -> 
 def test_a_bad_path_is_not_logged_unless_the_call_makes_a_session() -> None:
     async def test(changes: Changes) -> None:
         first = changes.ask("no/root", sequence=1)
-        assert not first.is_known
+        assert not first.is_done
         second = changes.ask("no/root", sequence=2)
         with pytest.raises(InvalidName):
             second.result()
@@ -162,9 +162,9 @@ def test_mutation_blocked_by_open_tails_waits_without_blocking_others() -> None:
         waiting, other = changes.ask("/tail"), changes.ask("/b")
         changes.leadership.end(ErrorReply.of(TailOpen("records are being appended")))
         changes.leadership.end(Done())
-        assert other.is_known
+        assert other.is_done
         await asyncio.sleep(0)
-        assert not waiting.is_known
+        assert not waiting.is_done
         assert [command.path for command in changes.tails.asked if isinstance(command, Touch)] == ["/tail"]
         changes.tails.sealed.set()
         assert await waiting == Done()

@@ -29,7 +29,7 @@ class FakeLeadership:
         self.age_s = 60.0
         self.is_full = False
 
-    def prove(self, waiter: Waiter) -> None:
+    def read_index(self, waiter: Waiter) -> None:
         if self.is_full:
             raise Overloaded("too many reads wait")
         self.waiting.append(waiter)
@@ -38,7 +38,7 @@ class FakeLeadership:
         """Complete the confirmation for all waiting reads."""
         waiting, self.waiting = self.waiting, []
         for waiter in waiting:
-            waiter.ended(None, error)
+            waiter.on_complete(None, error)
 
     def failure(self, error: DfsError) -> DfsError:
         return NotLeader("ask m2") if isinstance(error, NotLeader) else error
@@ -87,7 +87,7 @@ def test_read_uses_the_state_at_the_time_of_confirmation() -> None:
     async def test(reads: Reads) -> None:
         answers = [reads.ask("/a"), reads.ask("/b")]
         reads.changes = 1
-        assert not any(answer.is_known for answer in answers)
+        assert not any(answer.is_done for answer in answers)
         reads.leadership.end()
         assert [answer.result() for answer in answers] == [Done(), Done()]
         assert reads.seen == [("/a", 1), ("/b", 1)]
@@ -149,10 +149,10 @@ def test_read_uses_the_client_deadline_up_to_a_limit() -> None:
 def test_stale_read_needs_no_confirmation_if_the_state_is_fresh_enough() -> None:
     async def test(reads: Reads) -> None:
         old = reads.ask("/a", stale_ms=60_000)
-        assert old.is_known
+        assert old.is_done
         assert old.result() == Done()
         younger = reads.ask("/b", stale_ms=59_000)
-        assert not younger.is_known
+        assert not younger.is_done
         reads.leadership.end()
         assert await younger == Done()
         with pytest.raises(InvalidArgument, match="must not be negative"):

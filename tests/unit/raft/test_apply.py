@@ -10,8 +10,8 @@ import pytest
 
 from dfs.errors import DfsError, NotFound, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL
-from dfs.raft.folder import LogEnd, read_folder
 from dfs.raft.journal import Journal
+from dfs.raft.offline import LogEnd, read_folder
 from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
 from dfs.raft.replicated_log import encode_commands
 from tests.support.raft.group import CommandList

@@ -49,7 +49,7 @@ def finish(writer: CheckpointWriter) -> bool:
 
 
 def store(directory: CheckpointFolder, index: int, pieces: list[bytes] = PIECES) -> Path:
-    draft = directory.folder / "draft"
+    draft = directory.root / "draft"
     write_checkpoint(draft, head_at(index), pieces, fsync=True)
     directory.publish(draft, index)
     return directory.path(index)
@@ -103,9 +103,9 @@ def test_two_newest_checkpoints_are_kept(directory: CheckpointFolder) -> None:
 
 
 def test_temporary_files_are_removed_at_startup(directory: CheckpointFolder) -> None:
-    draft = directory.folder / "checkpoint-00000000000000000005.tmp"
+    draft = directory.root / "checkpoint-00000000000000000005.tmp"
     draft.write_bytes(b"half")
-    assert CheckpointFolder(directory.folder, fsync=False).newest() is None
+    assert CheckpointFolder(directory.root, fsync=False).newest() is None
     assert not draft.exists()
 
 
@@ -181,7 +181,7 @@ def test_stopped_child_publishes_nothing(directory: CheckpointFolder) -> None:
     writer.stop()
     assert not writer.is_writing
     assert directory.indexes() == []
-    assert list(directory.folder.iterdir()) == []
+    assert list(directory.root.iterdir()) == []
 
 
 def test_child_holds_no_inherited_socket(directory: CheckpointFolder) -> None:
@@ -204,7 +204,7 @@ def _sockets() -> Iterator[bytes]:
 
 def test_checkpoint_is_sent_in_bounded_pieces(directory: CheckpointFolder) -> None:
     path = store(directory, 70, [os.urandom(PIECE_SIZE) for _ in range(3)])
-    other = CheckpointFolder(directory.folder.with_name("other"), fsync=True)
+    other = CheckpointFolder(directory.root.with_name("other"), fsync=True)
     sender, receiver = CheckpointSender(path, 70), CheckpointReceiver(other)
     draft, count = None, 0
     while draft is None:
@@ -219,7 +219,7 @@ def test_checkpoint_is_sent_in_bounded_pieces(directory: CheckpointFolder) -> No
 
 def test_a_transfer_with_a_lost_piece_never_completes(directory: CheckpointFolder) -> None:
     path = store(directory, 70, [os.urandom(PIECE_SIZE) for _ in range(3)])
-    receiver = CheckpointReceiver(CheckpointFolder(directory.folder.with_name("other"), fsync=False))
+    receiver = CheckpointReceiver(CheckpointFolder(directory.root.with_name("other"), fsync=False))
     sender = CheckpointSender(path, 70)
     pieces = [sender.next_piece() for _ in range(4)]
     sender.close()

@@ -7,11 +7,11 @@ import sys
 
 PROGRAM = """
 import os, sys
-from dfs.system.renewal import begin_anew
+from dfs.system.restart import restart_in_place
 print(os.getpid(), sys.argv[1:], flush=True)
 if "DFS_TEST_LIFE" not in os.environ:
     os.environ["DFS_TEST_LIFE"] = "second"
-    begin_anew()
+    restart_in_place()
 """
 
 

@@ -7,7 +7,7 @@ import sys
 from typing import NoReturn
 
 
-def begin_anew() -> NoReturn:
+def restart_in_place() -> NoReturn:
     """Re-execute this program with the same arguments. The PID is kept, so a supervisor sees no exit.
 
     The caller must first close everything that cannot be opened twice.
