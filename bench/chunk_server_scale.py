@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dfs.checksum import block_checksums, combine_blocks, crc32c
-from dfs.chunk.disk import FOLDER_COUNT
+from dfs.chunk.disk import CHUNK_DIRECTORY_COUNT
 from dfs.chunk.layout import encode_footer
 from dfs.chunk.store import FileStore
 from dfs.client import DfsClient
@@ -48,7 +48,7 @@ def fill_volumes(disk: Path, count: int, data: bytes) -> list[ChunkHandle]:
 def fill_files(disk: Path, count: int, data: bytes) -> list[ChunkHandle]:
     checksums = block_checksums(data)
     crc = combine_blocks(checksums, len(data))
-    for number in range(FOLDER_COUNT):
+    for number in range(CHUNK_DIRECTORY_COUNT):
         (disk / "chunks" / f"{number:02x}").mkdir(parents=True, exist_ok=True)
     handles = [new_chunk_handle(now_ms()) for _ in range(count)]
     for handle in handles:

@@ -38,7 +38,7 @@ from dfs.net.messages import (
     MakeDirectory,
 )
 from dfs.net.parts import NewChunk, NewExtent, PackedFile
-from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
+from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 COUNTS = (10_000, 1_000_000)
 SERVERS = 12
@@ -55,7 +55,7 @@ class Filled:
     """A populated master and its chunk servers. The directory `/flat` has one entry for each file under `/deep`."""
 
     trio: MasterTrio
-    servers: list[PretendServer]
+    servers: list[FakeChunkServer]
     rng: random.Random
     count: int = 0
     spent: dict[str, float] = field(default_factory=dict)  # microseconds per item
@@ -63,7 +63,7 @@ class Filled:
     @classmethod
     async def fill(cls, count: int) -> Filled:
         trio = await MasterTrio(["m1"], dead_after_s=3.0, repair_after_s=10.0, balance=False, repair_rate=0).start()
-        servers = [PretendServer(trio, number, free=4 * count * MIB) for number in range(1, SERVERS + 1)]
+        servers = [FakeChunkServer(trio, number, free=4 * count * MIB) for number in range(1, SERVERS + 1)]
         for server in servers:
             await server.join()
         filled = cls(trio, servers, random.Random(5))

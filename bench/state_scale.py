@@ -49,14 +49,14 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import CallId, NewChunk, NewExtent, ReplicaReport
 from dfs.raft.checkpoint import (
-    CheckpointFolder,
+    CheckpointDirectory,
     CheckpointHead,
     CheckpointWriter,
     Installation,
     read_pieces,
     verify_checkpoint,
 )
-from tests.support.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 START_MS = 1_750_000_000_000
 SERVERS = 12
@@ -213,7 +213,7 @@ def measure_inline(size: int) -> None:
     )
 
 
-def measure_checkpoint(load: Load, directory: CheckpointFolder) -> Path:
+def measure_checkpoint(load: Load, directory: CheckpointDirectory) -> Path:
     """Write a checkpoint in a forked child, as a master does, while applying commands."""
     writer = CheckpointWriter(directory)
     gc.freeze()
@@ -334,7 +334,7 @@ async def measure_reports() -> None:
     """Measure full chunk reports from servers with the same chunks, including replicas unknown to the chunk map."""
     trio = await MasterTrio(["m1"]).start()
     await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
-    servers = [PretendServer(trio, number) for number in range(1, PAGE_SERVERS + 1)]
+    servers = [FakeChunkServer(trio, number) for number in range(1, PAGE_SERVERS + 1)]
     for server in servers:
         await server.register()
         await server.beat()
@@ -366,13 +366,13 @@ async def measure_reports() -> None:
 def measure_state(files: int, per_directory: int, directory: Path) -> None:
     load = measure_memory(files, per_directory)
     measure_walks(load)
-    measure_checkpoint(load, CheckpointFolder(directory, fsync=True))
+    measure_checkpoint(load, CheckpointDirectory(directory, fsync=True))
     measure_commands(load)
     measure_garbage(load)
 
 
 def measure_loading(directory: Path) -> None:
-    path = CheckpointFolder(directory, fsync=True).path(HEAD.index)
+    path = CheckpointDirectory(directory, fsync=True).path(HEAD.index)
     measure_installation(path, measure_restart(path))
 
 

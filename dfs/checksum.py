@@ -163,7 +163,7 @@ def edges_of(blocks: memoryview, skip: int, length: int) -> bytes:
     return _EDGES.pack(crc32c(blocks[:skip]), crc32c(blocks[skip + length :]))
 
 
-class KnownEdges:
+class EdgeChecksumCache:
     """A cache of each block's prefix CRCs at 4 KiB steps, recorded when the whole block was read and verified.
 
     With it, a server can serve a 4 KiB-aligned range without reading the rest of the block. The cached CRCs come

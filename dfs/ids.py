@@ -28,7 +28,7 @@ def new_chunk_handle(allocated_ms: int = 0) -> ChunkHandle:
     return ChunkHandle(os.urandom(ID_SIZE - _TIME_SIZE) + time_ms.to_bytes(_TIME_SIZE, "big"))
 
 
-def new_mark() -> int:
+def new_nonzero_id() -> int:
     """Generate a random nonzero 32-bit ID for a writer or an incarnation."""
     return int.from_bytes(os.urandom(4), "big") or 1
 

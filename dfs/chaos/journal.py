@@ -87,7 +87,7 @@ class RunCommand(msgspec.Struct, frozen=True, tag="run_command"):
         return f"for {self.name}: {' '.join(self.words)}"
 
     def undo(self) -> None:
-        run_words(self.words)
+        run_subprocess(self.words)
 
 
 class RemoveFile(msgspec.Struct, frozen=True, tag="remove_file"):
@@ -140,7 +140,7 @@ class RemoveCluster(msgspec.Struct, frozen=True, tag="remove_cluster"):
                 raise Overloaded(f"{', '.join(running)} of {self.config} did not exit after SIGKILL; check the disks")
         for mount in self.mounts:
             if Path(mount).is_mount():
-                run_words(("umount", "--lazy", mount))
+                run_subprocess(("umount", "--lazy", mount))
         shutil.rmtree(self.folder, ignore_errors=True)
         if Path(self.folder).exists():
             raise DfsError(f"cannot remove directory {self.folder}")
@@ -149,7 +149,7 @@ class RemoveCluster(msgspec.Struct, frozen=True, tag="remove_cluster"):
 Step = ResumeProcess | StartNode | RunCommand | RemoveFile | RemoveTree | RemoveCluster
 
 
-def run_words(words: Sequence[str]) -> str:
+def run_subprocess(words: Sequence[str]) -> str:
     """Run a command and return its stdout; on failure, raise `DfsError` with the last lines of its output."""
     try:
         done = subprocess.run(  # noqa: S603 - the user supplied the command

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dfs.chaos.journal import RemoveFile, ResumeProcess, RunCommand, StartNode, Step, run_words
+from dfs.chaos.journal import RemoveFile, ResumeProcess, RunCommand, StartNode, Step, run_subprocess
 from dfs.chaos.scenario import Action
 from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError, InvalidArgument
@@ -242,7 +242,7 @@ def systemd_nodes(config: ClusterConfig) -> list[Node]:
 
 def _command_injector(name: str, inject: tuple[str, ...], undo: tuple[str, ...]) -> Injector:
     words = f"`{shlex.join(inject)}`, then `{shlex.join(undo)}`"
-    return Injector(words, lambda: (RunCommand(name, undo),), lambda: run_words(inject))
+    return Injector(words, lambda: (RunCommand(name, undo),), lambda: run_subprocess(inject))
 
 
 def _expand(template: str, config: ClusterConfig, name: str) -> tuple[str, ...]:

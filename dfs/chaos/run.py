@@ -21,7 +21,7 @@ from dfs.chaos.nodes import Node
 from dfs.chaos.scenario import Fault, Target
 from dfs.chaos.verdict import ExecutedFault, Story
 from dfs.client import ClusterAccess, DfsClient
-from dfs.client.fsck import judge_chunk
+from dfs.client.fsck import classify_chunk
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError
 from dfs.net.messages import GetClusterStatusReply
@@ -119,7 +119,7 @@ def find_least_replicated(client: DfsClient) -> LeastReplicated:
     """Scan all files and return the one with the chunk that has the fewest live replicas."""
     least_replicated = LeastReplicated()
     for page in client.inspection.survey("/"):
-        counts = [judge_chunk(chunk, page.servers, {}, frozenset()).good_count for chunk in page.chunks]
+        counts = [classify_chunk(chunk, page.servers, {}, frozenset()).good_count for chunk in page.chunks]
         for file in page.files:
             for extent in file.extents:
                 if not least_replicated.path or counts[extent.chunk] < least_replicated.replicas:

@@ -22,7 +22,16 @@ from typing import Any
 from dfs import __version__
 from dfs.chaos.clients import Clients, Load
 from dfs.chaos.guard import ClusterView, LeastReplicated, health_problems, refusals
-from dfs.chaos.journal import Head, Journal, RemoveCluster, RemoveTree, run_words, state_directory, undo_all, unfinished
+from dfs.chaos.journal import (
+    Head,
+    Journal,
+    RemoveCluster,
+    RemoveTree,
+    run_subprocess,
+    state_directory,
+    undo_all,
+    unfinished,
+)
 from dfs.chaos.nodes import Commands, Node, command_nodes, local_nodes, process_node, systemd_nodes
 from dfs.chaos.report import About, Report, assemble, write
 from dfs.chaos.run import ChaosRun, Monitor, candidates, find_least_replicated
@@ -314,7 +323,7 @@ def _start_throw_away(config: ClusterConfig, journal: Journal, *, with_disks: bo
 
 
 def _mount(directory: Path) -> None:
-    run_words(("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE_MIB}m,mode=700", "dfs-chaos", str(directory)))
+    run_subprocess(("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE_MIB}m,mode=700", "dfs-chaos", str(directory)))
 
 
 def _may_mount() -> bool:
@@ -322,7 +331,7 @@ def _may_mount() -> bool:
     with tempfile.TemporaryDirectory(prefix="dfs-probe-") as directory:
         try:
             _mount(Path(directory))
-            run_words(("umount", "--lazy", directory))
+            run_subprocess(("umount", "--lazy", directory))
         except DfsError:
             return False
         return True

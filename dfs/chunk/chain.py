@@ -127,7 +127,7 @@ class Downstream:
         except errors.DfsError as error:
             self.close()
             failed = error.details.get("failed")
-            if isinstance(error, m.ABOUT_THE_CHUNK) or (isinstance(error, errors.ChainBroken) and failed):
+            if isinstance(error, m.REQUEST_ERRORS) or (isinstance(error, errors.ChainBroken) and failed):
                 raise
             failed = failed or self._address
             text = f"chunk server {failed} failed in the chain: {error.message}"
@@ -260,7 +260,7 @@ class ChunkTransfer:
         except BaseException as error:
             if writer is not None:
                 writer.discard()
-            if not isinstance(error, (errors.ChunkCorrupt, *m.ABOUT_THE_CHUNK)):
+            if not isinstance(error, (errors.ChunkCorrupt, *m.REQUEST_ERRORS)):
                 raise
             log.warning("chunk_refused", handle=chunk.handle, code=error.code, reason=error.message)
             return None

@@ -14,7 +14,7 @@ from typing import Final
 
 from dfs.chunk.disk import CachedSpaceProbe
 from dfs.chunk.disk_watch import DiskMonitor
-from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerCard
+from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
 from dfs.chunk.replicator import COPY_WORKERS, Replicator
 from dfs.chunk.scrubber import PositionFiles, Scrubber
 from dfs.chunk.service import ChunkService
@@ -27,7 +27,7 @@ from dfs.log import configure, get_logger
 from dfs.net.auth import ClusterKey
 from dfs.net.listener import CONNECTIONS_MAX, Listener, ServeLimits, serve_forever
 from dfs.net.local import LocalListener
-from dfs.net.sockets import LOOK_AGAIN_S, MOVED_EVERY_S, LateAddresses
+from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
 
@@ -54,7 +54,7 @@ def run(config: ClusterConfig, name: str) -> None:
         with _stop_on_signals(stop) as signals:
             late = LateAddresses([server.address])
             while not late.are_ready():
-                if stop.wait(LOOK_AGAIN_S):
+                if stop.wait(BIND_RETRY_S):
                     return
             must_restart = serve(config, server, key, stop, late) and not signals
         if must_restart:
@@ -118,7 +118,7 @@ def serve(
             leader=leader,
             orders=orders,
             replicator=replicator,
-            card=ServerCard(server.name, server.address, server.rack, os.urandom(16)),
+            card=ServerRegistration(server.name, server.address, server.rack, os.urandom(16)),
             cluster=cluster,
             interval_s=config.heartbeat_interval_s,
             active_streams=lambda: service.active_streams,
@@ -176,10 +176,10 @@ def _open_metrics(
     if not server.metrics_address:
         return lambda: None
     from dfs.chunk.metrics import ChunkMetrics  # noqa: PLC0415 - lazy: loads the metrics library
-    from dfs.net.metrics_port import open_metrics_port, page_of  # noqa: PLC0415 - likewise
+    from dfs.net.metrics_port import metrics_renderer, open_metrics_port  # noqa: PLC0415 - likewise
 
     metrics = ChunkMetrics(name=server.name, cluster=config.name, service=service, syncs=store.syncs, leader=leader)
-    port = open_metrics_port(server.metrics_address, page_of(metrics.families))
+    port = open_metrics_port(server.metrics_address, metrics_renderer(metrics.families))
     return lambda: None if port is None else port.close()
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from dfs.checksum import KnownEdges
+from dfs.checksum import EdgeChecksumCache
 from dfs.chunk.layout import Footer
 
 FD_CACHE_MAX = 256  # open replicas; each 64 MiB replica holds 4 KiB of checksums in memory
@@ -58,7 +58,7 @@ class OpenReplica(OpenFile):
         self.start = 0
         self.is_shared = False
         self.data: bytes | None = None
-        self.edges: KnownEdges | None = KnownEdges(footer.length, footer.checksums)
+        self.edges: EdgeChecksumCache | None = EdgeChecksumCache(footer.length, footer.checksums)
 
     def __enter__(self) -> OpenReplica:
         return self

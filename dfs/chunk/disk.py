@@ -28,7 +28,7 @@ from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net.parts import DiskReport
 
-FOLDER_COUNT = 256  # subdirectories of chunks/, named after the first byte of the handle
+CHUNK_DIRECTORY_COUNT = 256  # subdirectories of chunks/, named after the first byte of the handle
 SPACE_AGE_MAX_S = 0.02  # lifetime of a cached statvfs result; the reserve covers what can be written in this time
 FULL_RETRY_S = 10.0  # how long a disk counts as full after ENOSPC or EDQUOT, regardless of its free space
 UNREADABLE_MAX = 16  # unreadable locations tolerated within UNREADABLE_S before the disk is marked failed
@@ -247,7 +247,7 @@ class Disk:
         try:
             for directory in (self.temporary, self.damaged.directory, self.chunks):
                 directory.mkdir(mode=0o700, exist_ok=True)
-            for number in range(FOLDER_COUNT):
+            for number in range(CHUNK_DIRECTORY_COUNT):
                 (self.chunks / f"{number:02x}").mkdir(mode=0o700, exist_ok=True)
             sync_directory(self.chunks)
             sync_directory(self.path)

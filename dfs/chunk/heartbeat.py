@@ -35,7 +35,7 @@ log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class ServerCard:
+class ServerRegistration:
     """The identity that this server registers with. `incarnation` is generated each time the daemon starts."""
 
     name: str
@@ -52,7 +52,7 @@ class Heartbeats:
     leader: LeaderConnection
     orders: DeletionOrders
     replicator: Replicator
-    card: ServerCard
+    card: ServerRegistration
     cluster: ClusterFacts
     interval_s: float
     active_streams: Callable[[], int]

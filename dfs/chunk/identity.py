@@ -32,7 +32,7 @@ IDENTITY_FILE = "server.json"
 LOCK_FILE = "lock"
 NEW_DISK_FILE = "new-disk"  # created by the operator: this empty directory replaces a lost disk
 MOVED_FILE = "moved-here"  # created by the operator: this copy permanently replaces its original
-TAIL_FOLDER = "tails"
+TAIL_DIRECTORY = "tails"
 TAIL_SUFFIX = ".tail"  # the file of an open tail
 COPY_SUFFIX = ".copy"  # an empty marker next to a copied tail, whose original may have received more records
 IDENTITY_SIZE_MAX = 64 * 1024  # bytes
@@ -312,7 +312,7 @@ def _write_identity(found: DataDirectory, identity: Identity) -> None:
 
 def _mark_tails(path: Path) -> None:
     """Flag the open tails of a copied data directory, because their originals may have more records."""
-    for tail in (path / TAIL_FOLDER).glob(f"*{TAIL_SUFFIX}"):
+    for tail in (path / TAIL_DIRECTORY).glob(f"*{TAIL_SUFFIX}"):
         tail.with_suffix(COPY_SUFFIX).touch(mode=0o600)
 
 

@@ -13,7 +13,16 @@ from itertools import islice
 from pathlib import Path
 from typing import Protocol
 
-from dfs.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, KnownEdges, block_count, combine_blocks, covering, edges_of
+from dfs.checksum import (
+    BLOCK_SIZE,
+    CRC_SIZE,
+    Buffer,
+    EdgeChecksumCache,
+    block_count,
+    combine_blocks,
+    covering,
+    edges_of,
+)
 from dfs.chunk.layout import CHUNK_SIZE_MAX, Footer
 from dfs.errors import ChunkCorrupt, DiskFailed, InvalidArgument, LimitExceeded
 from dfs.ids import ChunkHandle, ServerId, id_text
@@ -76,7 +85,7 @@ class ReplicaReader(Protocol):
     is_shared: bool  # whether the file also contains other replicas
     footer: Footer
     data: bytes | None  # the complete data, if it was small enough to be read together with the footer
-    edges: KnownEdges | None  # cached partial-block checksums, shared by all readers while the replica is open
+    edges: EdgeChecksumCache | None  # cached partial-block checksums, shared by all readers while the replica is open
 
     def __enter__(self) -> ReplicaReader: ...
 

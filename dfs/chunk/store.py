@@ -20,7 +20,7 @@ from pathlib import Path
 
 from dfs.checksum import BLOCK_SIZE, Buffer, first_bad_block
 from dfs.chunk.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, opened_fd
-from dfs.chunk.disk import FOLDER_COUNT, Disk, measure_space, read_open_footer
+from dfs.chunk.disk import CHUNK_DIRECTORY_COUNT, Disk, measure_space, read_open_footer
 from dfs.chunk.identity import claim, sync_directory
 from dfs.chunk.layout import Footer, encode_footer, file_size
 from dfs.chunk.replicas import BlockSequence, Pace, Replica, ReplicaChanges, ReplicaWriter, Space, SpaceProbe
@@ -110,7 +110,7 @@ class FileStore:
 
     def _load_directories(self, disk: Disk, start: int) -> list[Entry]:
         """Index every SCAN_THREADS-th chunk directory of a disk, and return the replicas that are duplicates."""
-        found = chain.from_iterable(map(disk.scan_directory, range(start, FOLDER_COUNT, SCAN_THREADS)))
+        found = chain.from_iterable(map(disk.scan_directory, range(start, CHUNK_DIRECTORY_COUNT, SCAN_THREADS)))
         return [(replica, disk) for replica in found if not self._add_to_index(replica, disk)]
 
     def _load_volumes(self, disk: Disk) -> list[Entry]:

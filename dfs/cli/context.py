@@ -92,11 +92,11 @@ class Cli:
 
         return find_config(self.config, self.environ, self.settings)
 
-    def way_to_own_cluster(self) -> str:
+    def system_cluster_hint(self) -> str:
         """Return a hint about another cluster that the user may have meant, or an empty string."""
-        from dfs.client.rpc.cluster_search import way_to_own_cluster
+        from dfs.client.rpc.cluster_search import system_cluster_hint
 
-        return self.local_config_hint() or way_to_own_cluster(self.config, self.environ, self.settings)
+        return self.local_config_hint() or system_cluster_hint(self.config, self.environ, self.settings)
 
     def local_config_hint(self) -> str:
         """Return a hint if ./cluster.ini overrides the user's default cluster, as it does in a clone of dfs."""

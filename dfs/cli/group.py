@@ -341,7 +341,7 @@ def _message_and_code(cli: Cli, error: BaseException) -> tuple[str, int]:
     text, code = exit_codes.describe(error), exit_codes.exit_code_of(error)
     hint = ""
     if code == exit_codes.EXIT_UNREACHABLE:
-        hint = cli.way_to_own_cluster()
+        hint = cli.system_cluster_hint()
     elif code in (exit_codes.EXIT_REFUSED, exit_codes.EXIT_CONFIG):
         hint = cli.local_config_hint()
     if hint and hint == cli.local_config_hint():  # the likely cause goes before advice such as `dfs up`

@@ -70,7 +70,7 @@ class ChunkVerdict:
 _STATE_TEXTS = {"dead": "is dead", "corrupt": "has a corrupt one", "absent": "does not have it"}
 
 
-def judge_chunk(
+def classify_chunk(
     chunk: SurveyedChunk,
     servers: Sequence[ServerInfo],
     findings: Mapping[tuple[ChunkHandle, ServerId], Finding],

@@ -112,7 +112,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         self._waits = waits
         self._position = start
         self.head = bytearray()
-        self._sending: _Sending | None = None
+        self._sending: _StreamingUpload | None = None
         self._error: BaseException | None = None  # the error of a failed `write` or `close`
         self._is_finished = False  # committed or discarded
         self._owner = ForkGuard()
@@ -136,8 +136,8 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
             return
         (self._sending or self._send_head()).add(view)
 
-    def _send_head(self) -> _Sending:
-        sending = self._sending = _Sending(self.upload, self._commit, self.replication)
+    def _send_head(self) -> _StreamingUpload:
+        sending = self._sending = _StreamingUpload(self.upload, self._commit, self.replication)
         sending.add(memoryview(self.head))
         self.head = bytearray()
         return sending
@@ -331,7 +331,7 @@ class _GrowingChunk:
         self._cancellation.check()
 
 
-class _Sending:
+class _StreamingUpload:
     """The streaming upload of one file. The program's thread fills chunks, and one thread per chunk sends them."""
 
     def __init__(self, upload: Upload, commit: Commit, replication: int) -> None:

@@ -132,7 +132,7 @@ class LocalCluster:
         if identity is None or not identity.send(number):
             raise InvalidArgument(f"cannot signal {name}: it is not running; see {self.log_path(name)}")
         if number in _FATAL_SIGNALS:
-            if not identity.wait_ended(KILL_WAIT_S if number == signal.SIGKILL else STOP_GRACE_S):
+            if not identity.wait_exited(KILL_WAIT_S if number == signal.SIGKILL else STOP_GRACE_S):
                 raise Overloaded(
                     f"{name} (pid {identity.pid}) did not exit after {number.name}; see {self.log_path(name)}"
                 )
@@ -271,10 +271,10 @@ class LocalCluster:
         stopped = [name for name, identity in identities.items() if identity.send(signal.SIGTERM)]
         deadline = Deadline.after(grace_s)
         for name, identity in identities.items():
-            if not identity.wait_ended(deadline.remaining_s()):
+            if not identity.wait_exited(deadline.remaining_s()):
                 identity.send(signal.SIGCONT)  # a paused process does not handle SIGTERM
                 identity.send(signal.SIGKILL)
-                if not identity.wait_ended(KILL_WAIT_S):
+                if not identity.wait_exited(KILL_WAIT_S):
                     raise Overloaded(
                         f"{name} (pid {identity.pid}) did not exit after SIGKILL; it may be blocked on a disk"
                     )

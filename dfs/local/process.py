@@ -119,7 +119,7 @@ class ProcessMark:
             os.close(pidfd)
         return True
 
-    def wait_ended(self, timeout_s: float) -> bool:
+    def wait_exited(self, timeout_s: float) -> bool:
         """Wait up to `timeout_s` for the process to exit, and return whether it did."""
         until = time.monotonic() + timeout_s
         try:

@@ -14,7 +14,7 @@ from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.errors import InvalidArgument, NotEnoughServers, Unsupported
 from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
-from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_mark, new_writers_handle
+from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 from dfs.master.healing.servers import ClusterView, Liveness, replaced_servers, why_ineligible
 from dfs.master.raft_state import MasterState
@@ -25,7 +25,7 @@ from dfs.master.state.tails import TailRecord
 from dfs.master.state.views import Extent, RegisteredServer
 from dfs.net import messages as m
 from dfs.net import parts
-from dfs.net.auth import TOKENS_REMEMBERED, ClusterKey, Rights, sign_token
+from dfs.net.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
 
 LOCATE_MANY_EXTENTS_MAX = 4_000  # per LocateManyReply; takes the master about 20 ms
 INLINE_REPLY_SIZE_MAX = 512 * 1024  # a reply ends after this many bytes of inline chunks; the next page has the rest
@@ -124,8 +124,8 @@ class ChunkLocator:
         self._config, self._state, self._view = config, state, view
         self._key, self._clock, self._rng = key, clock, rng
         self._rotation = 0
-        self._number = new_mark()  # sequence number of the last chunk; the random start differs between masters
-        self._read_token = lru_cache(TOKENS_REMEMBERED)(
+        self._number = new_nonzero_id()  # sequence number of the last chunk; the random start differs between masters
+        self._read_token = lru_cache(TOKEN_CACHE_SIZE)(
             lambda handle, expires_ms: sign_token(key, handle, Rights.READ, expires_ms)
         )
 
@@ -306,7 +306,7 @@ class ChunkLocator:
     def _new_handle(self, message: m.Allocate, now_ms: int) -> ChunkHandle:
         if not self._uses_writer_id(message):
             return new_chunk_handle(now_ms)
-        writer = self._state.writer_of(message.first) or new_mark()
+        writer = self._state.writer_of(message.first) or new_nonzero_id()
         self._number += 1
         return new_writers_handle(now_ms, writer, self._state.life, self._number)
 

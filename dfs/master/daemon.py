@@ -23,7 +23,7 @@ from dfs.master.upgrade import NewClusterTask
 from dfs.master.writers import WritersTask
 from dfs.net.aio_server import CONNECTIONS_MAX, AioServer
 from dfs.net.auth import ClusterKey
-from dfs.net.sockets import LOOK_AGAIN_S, MOVED_EVERY_S, LateAddresses
+from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.raft.log import RaftLog
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
@@ -95,7 +95,7 @@ async def _serve(config: ClusterConfig, master: MasterConfig, key: ClusterKey) -
         stack.push_async_callback(raft.close)
         await _start_log(raft, master)
         server = await AioServer.start(
-            master.address, key, service.handle, allowed=service.allowed, short_ways=service.short_ways
+            master.address, key, service.handle, allowed=service.allowed, fast_paths=service.fast_paths
         )
         stack.push_async_callback(server.close)
         _open_metrics(stack, config, master, service, server)
@@ -141,7 +141,7 @@ async def _addresses_ready(late: LateAddresses, stop: asyncio.Event) -> bool:
         if late.are_ready():  # blocking is harmless: nothing else runs on the event loop yet
             return True
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LOOK_AGAIN_S):
+            async with asyncio.timeout(BIND_RETRY_S):
                 await stop.wait()
     return False
 
@@ -157,13 +157,13 @@ def _open_metrics(
     if not master.metrics_address:
         return
     from dfs.master.metrics import MasterMetrics  # noqa: PLC0415 - loads the metrics library only when needed
-    from dfs.net.metrics_port import open_metrics_port, page_of  # noqa: PLC0415 - as above
+    from dfs.net.metrics_port import metrics_renderer, open_metrics_port  # noqa: PLC0415 - as above
 
     metrics = MasterMetrics(
         name=master.name, cluster=config.name, service=service, connection_count=lambda: server.connection_count
     )
     loop = asyncio.get_running_loop()
-    port = open_metrics_port(master.metrics_address, page_of(metrics.collect_from(loop)))
+    port = open_metrics_port(master.metrics_address, metrics_renderer(metrics.collect_from(loop)))
     if port is not None:
         stack.push_async_callback(asyncio.to_thread, port.close)
         stack.push_async_callback(_cancel, [loop.create_task(service.meter.watch_loop(), name="loop-lag")])

@@ -27,10 +27,10 @@ from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state import checkpoint_rows as rows
 from dfs.master.state import extents, inodes
-from dfs.master.state.checkpoint import PIECE_SIZE, SEPARATION, read_piece
+from dfs.master.state.checkpoint import INCREMENTAL_COPY_NAME, PIECE_SIZE, read_piece
 from dfs.master.state.views import Extent
 from dfs.paths import SNAPSHOTS, join
-from dfs.raft.checkpoint import CheckpointFolder, CheckpointHead, write_checkpoint
+from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
 from dfs.raft.journal import Journal, disk_error, sync_directory
 from dfs.raft.membership import write_marker
 from dfs.raft.records import Entry
@@ -183,7 +183,7 @@ class _Trees:
         return self._tree, "/" + "/".join(self._names)
 
     def _next_tree(self, name: str) -> str:
-        if name == SEPARATION:
+        if name == INCREMENTAL_COPY_NAME:
             self._copies += 1
             return f"separation:{self._copies - 1}"
         self._count += 1
@@ -339,7 +339,7 @@ class _Importer:
         depth = 0 if path == "/" else path.count("/")
         name = path.rpartition("/")[2]
         if copied := record.get("copies", 0):
-            name = SEPARATION
+            name = INCREMENTAL_COPY_NAME
         expected = self._trees.locate(depth, name)
         if (record["tree"], path) != expected:
             raise ValueError(f"{path!r} in tree {record['tree']!r} is out of order")
@@ -396,7 +396,7 @@ def load_export(lines: Iterable[bytes], source: str) -> MasterState:
     except (StorageCorrupt, VersionMismatch) as error:
         why = error.__cause__ if isinstance(error.__cause__, DfsError) else error
         raise type(error)(f"{source} cannot be imported, and nothing was changed: {why}") from error
-    state.begin_another_life()
+    state.begin_new_incarnation()
     return state
 
 
@@ -421,7 +421,7 @@ def install(state: MasterState, data_dir: Path, name: str) -> int:
     try:
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(parents=True, mode=0o700)
-        checkpoints = CheckpointFolder(draft / "checkpoints", fsync=True)
+        checkpoints = CheckpointDirectory(draft / "checkpoints", fsync=True)
         file = checkpoints.root / "imported.tmp"
         write_checkpoint(file, CheckpointHead(PREVIOUS, LAST), state.dump(), fsync=True)
         size = file.stat().st_size

@@ -22,7 +22,7 @@ from dfs.master.leadership import BARRIER_TIMEOUT_S, PROPOSE_TIMEOUT_S, Leadersh
 from dfs.master.meter import MasterMeter
 from dfs.master.raft_state import MasterState
 from dfs.master.tails import TailCoordinator, is_tail_open
-from dfs.net.aio_server import DirectFuture, ShortWay, internal_error
+from dfs.net.aio_server import DirectFuture, FastPath, internal_error
 from dfs.net.messages import ErrorReply, Message, Mutation, Touch
 from dfs.paths import INODE_MARK, split, split_inode
 
@@ -202,7 +202,7 @@ class ReadIndexQueue:
             self._end(waiting, read, error)
         return waiting
 
-    def short_way(self, kind: type[Message], read: Read, is_eligible: Callable[[Any], bool]) -> ShortWay:
+    def fast_path(self, kind: type[Message], read: Read, is_eligible: Callable[[Any], bool]) -> FastPath:
         """Return a fast-path handler (see dfs.net.aio_server) that is equivalent to `wait` for messages of `kind`.
 
         The handler declines messages for which `is_eligible` is false, such as those that allow stale reads.

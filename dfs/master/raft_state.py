@@ -39,7 +39,7 @@ from dfs.feature_level import (
     LEVEL_INLINE,
     LEVEL_INODES,
     LEVEL_LOCKS,
-    LEVEL_TOGETHER,
+    LEVEL_TRANSACTIONS,
     LEVEL_WRITERS,
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, writer_of
@@ -122,8 +122,8 @@ _HANDLERS: dict[type[m.Message], Callable[[StateParts, Any], m.Message]] = {
     commands.CommitTail: tail_commands.commit_tail,
     commands.ForgetAppenders: tail_commands.forget_appenders,
     commands.RaiseLevel: server_commands.raise_level,
-    commands.BeginLife: server_commands.begin_life,
-    commands.GiveUpWrites: server_commands.give_up_writes,
+    commands.BeginLife: server_commands.begin_incarnation,
+    commands.GiveUpWrites: server_commands.abandon_writes,
     commands.MoveInline: server_commands.move_inline,
     m.CommitTogether: atomic_commits.commit_together,
     m.LockFile: lock_commands.lock_file,
@@ -142,7 +142,7 @@ SINCE: dict[type[m.Message], int] = {  # minimum feature level of each command t
     commands.MoveInline: LEVEL_INLINE,
     m.SetAttributes: LEVEL_ATTRIBUTES,
     m.CreateFile: LEVEL_ATTRIBUTES,
-    m.CommitTogether: LEVEL_TOGETHER,
+    m.CommitTogether: LEVEL_TRANSACTIONS,
     m.LockFile: LEVEL_LOCKS,
     m.UnlockFile: LEVEL_LOCKS,
     m.KeepLocks: LEVEL_LOCKS,
@@ -373,7 +373,7 @@ class MasterState:
         """The table of abandoned writes. Callers must not modify it."""
         return self._parts.writers
 
-    def begin_another_life(self) -> None:
+    def begin_new_incarnation(self) -> None:
         """Start a new incarnation after an import. Call this only before any log entry is applied.
 
         The next command sets the creation time. Unknown chunks older than that are kept, not deleted as orphans.

@@ -94,8 +94,8 @@ class MasterService:
         self._knows_level = False  # whether this leader has applied all entries from earlier terms
         self._reads = self._make_reads()
         self._handlers = self._make_handlers(MasterAdmin(replicated, leadership))
-        self.short_ways = {  # for the most frequent client requests
-            kind.type_code: self._read_queue.short_way(kind, self._reads[kind], self._is_fast_path_eligible)
+        self.fast_paths = {  # for the most frequent client requests
+            kind.type_code: self._read_queue.fast_path(kind, self._reads[kind], self._is_fast_path_eligible)
             for kind in (m.Stat, m.Locate)
         }
 

@@ -623,7 +623,9 @@ class TailTask:
                 log.warning("tail_not_sealed", path=tail.path, reason=error.message)
         await self._tails.recover_missed_seals()
         self._run_count += 1
-        if self._run_count % FORGET_EVERY == 0 and self._state.tails.has_silent(APPENDER_IDLE_MS, self._state.clock_ms):
+        if self._run_count % FORGET_EVERY == 0 and self._state.tails.has_idle_appenders(
+            APPENDER_IDLE_MS, self._state.clock_ms
+        ):
             await self._leadership.propose_or_raise(ForgetAppenders(APPENDER_IDLE_MS, FORGET_BATCH))
 
     def _chosen(self) -> list[tuple[TailRecord, str]]:

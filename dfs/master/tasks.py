@@ -17,7 +17,7 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports
 from dfs.master.state.commands import ExpireLocks, ExpireSessions, ExpireTrash, SetOptions
-from dfs.net.messages import HOLDER_SILENCE_MS
+from dfs.net.messages import HOLDER_LEASE_MS
 from dfs.net.parts import ReplicaReport
 
 TRASH_BATCH = 100  # trash entries released per command; an entry may be a directory with many files
@@ -172,7 +172,7 @@ class LocksTask:
         term, now_s = self._last = self._leadership.status().term, self._leadership.clock.monotonic()
         if term == last_term and (self._state.lock_holder_count or self._state.has_unlinked_lease):
             passed_ms = round(1000 * min(now_s - last_s, LOCKS_STEP_MAX_S))
-            await self._leadership.propose_or_raise(ExpireLocks(HOLDER_SILENCE_MS, passed_ms, HOLDERS_BATCH))
+            await self._leadership.propose_or_raise(ExpireLocks(HOLDER_LEASE_MS, passed_ms, HOLDERS_BATCH))
 
 
 class GarbageTask:

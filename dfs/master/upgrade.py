@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
 from dfs.feature_level import LEVEL, LEVEL_FIRST
-from dfs.ids import new_mark
+from dfs.ids import new_nonzero_id
 from dfs.log import get_logger
 from dfs.master.healing.servers import ClusterView
 from dfs.master.leadership import Leadership
@@ -92,7 +92,7 @@ class UpgradeCoordinator:
             await self._leadership.propose_or_raise(RaiseLevel(LEVEL))
             log.info("level_raised", level=LEVEL, asked_by=asked_by)
         if not self._state.life:
-            await self._leadership.propose_or_raise(BeginLife(new_mark()))
+            await self._leadership.propose_or_raise(BeginLife(new_nonzero_id()))
 
     async def _wait_for_disks(self, deadline: Deadline) -> None:
         until = deadline.no_later_than(RAISE_WAIT_S)

@@ -13,7 +13,7 @@ from collections import deque
 from dfs.clock import Clock
 from dfs.errors import Conflict, Overloaded
 from dfs.feature_level import LEVEL_WRITERS
-from dfs.ids import allocated_ms, new_mark
+from dfs.ids import allocated_ms, new_nonzero_id
 from dfs.log import get_logger
 from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.leadership import Leadership
@@ -92,7 +92,7 @@ class WritersTask:
         if state.level < LEVEL_WRITERS:
             return
         if not state.life:  # after an import, or if the leader failed right after raising the feature level
-            await self._leadership.propose_or_raise(BeginLife(new_mark()))
+            await self._leadership.propose_or_raise(BeginLife(new_nonzero_id()))
         expired, is_waiting = await self._count_expired(horizon_ms, active_writers)
         if expired or state.writers.has_stale(horizon_ms, active_writers):
             await self._leadership.propose_or_raise(GiveUpWrites((), horizon_ms, tuple(sorted(active_writers))))

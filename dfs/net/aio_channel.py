@@ -393,7 +393,7 @@ async def _connect(address: str, key: ClusterKey, deadline: Deadline, *, is_old:
     host, port = split_address(address)
     doing = f"connecting to {address}"
     try:
-        candidates = await NAMES.places_soon(host, deadline.check(doing))
+        candidates = await NAMES.resolve_async(host, deadline.check(doing))
     except (OSError, UnicodeError) as error:
         raise name_error(address, error) from None
     failure: DfsError = ConnectionFailed(f"cannot connect to {address}: it has no network address", address=address)

@@ -109,7 +109,7 @@ class RequestContext(msgspec.Struct, frozen=True, gc=False):
 
 
 Handler = Callable[[Message, RequestContext], Awaitable[Message]]
-ShortWay = Callable[[bytes, float, Callable[[Message], None]], bool]
+FastPath = Callable[[bytes, float, Callable[[Message], None]], bool]
 """A fast-path handler. Its arguments are the encoded header, the sender's timeout in seconds, and a reply function.
 
 It either returns True and calls the reply function exactly once, now or later, or returns False to select the slow
@@ -138,12 +138,12 @@ class AioServer:
         handler: Handler,
         allowed: frozenset[type[Message]],
         limits: AioLimits,
-        short_ways: Mapping[int, ShortWay],
+        fast_paths: Mapping[int, FastPath],
     ) -> None:
         self.key = key
         self.handler = handler
         self.allowed = allowed
-        self.short_ways = {type_code.to_bytes(2, "little"): take for type_code, take in short_ways.items()}
+        self.fast_paths = {type_code.to_bytes(2, "little"): take for type_code, take in fast_paths.items()}
         self.limits = limits
         self.refusals = RefusalLog(log)
         self.configured = ""  # the configured address, which clients dial
@@ -163,7 +163,7 @@ class AioServer:
         *,
         allowed: frozenset[type[Message]],
         limits: AioLimits | None = None,
-        short_ways: Mapping[int, ShortWay] | None = None,
+        fast_paths: Mapping[int, FastPath] | None = None,
     ) -> AioServer:
         """Listen on `host:port` (port 0 selects a free port); raise `ConfigError` on failure.
 
@@ -173,7 +173,7 @@ class AioServer:
 
         `fast_paths` maps type codes to handlers that are tried first for a complete request on an idle connection.
         """
-        server = cls(key, handler, allowed, limits or AioLimits(), short_ways or {})
+        server = cls(key, handler, allowed, limits or AioLimits(), fast_paths or {})
         sock = listening_socket(address, is_bulk=False)
         server.configured, server.address = address, address_text(sock.getsockname())
         loop = asyncio.get_running_loop()
@@ -255,7 +255,7 @@ class _ServerConnection(FrameConnection):
         self._has_yielded = False  # yielded to other connections until the next loop iteration
         self._is_stopping = self._is_finishing = False
         self._is_on_fast_path = False  # at most one request, which the server does not track
-        self._fast_paths: Mapping[bytes, ShortWay] = {}  # empty until the peer has authenticated
+        self._fast_paths: Mapping[bytes, FastPath] = {}  # empty until the peer has authenticated
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -263,7 +263,7 @@ class _ServerConnection(FrameConnection):
 
     def ready(self) -> None:
         self._server.trust(self)
-        self._fast_paths = self._server.short_ways
+        self._fast_paths = self._server.fast_paths
 
     def data_received(self, data: bytes) -> None:
         """Dispatch a single complete request on an idle connection to its fast path, if it has one.

@@ -31,7 +31,7 @@ from dfs.net.session import NONCE_SIZE, Handshake, HelloFormats, Role
 SECRET_SIZE_MIN = 32  # bytes; a shorter secret could be brute-forced offline from a recorded handshake
 SECRET_SIZE_MAX = 4096  # bytes; a larger file is not a secret file
 TOKEN_MAC_SIZE = 16  # bytes of the HMAC to keep: 128 bits are enough, and one reply may carry 1000 tokens
-TOKENS_REMEMBERED = 4096  # verified tokens to cache, about 200 bytes each
+TOKEN_CACHE_SIZE = 4096  # verified tokens to cache, about 200 bytes each
 LINES_MAX = 20  # rejected connections to log per WINDOW_S; further ones are only counted
 WINDOW_S = 10.0
 
@@ -183,7 +183,7 @@ def _token_mac(token_key: bytes, fields: bytes, handle: bytes) -> bytes:
     return hmac.digest(token_key, b"dfs token" + fields + handle, hashlib.sha256)[:TOKEN_MAC_SIZE]
 
 
-@lru_cache(maxsize=TOKENS_REMEMBERED)  # a reader presents the same token repeatedly
+@lru_cache(maxsize=TOKEN_CACHE_SIZE)  # a reader presents the same token repeatedly
 def _verified_token(token_key: bytes, token: bytes, handle: bytes) -> tuple[int, int]:
     """Return the rights and expiry of a token; raise `TokenInvalid` unless a master signed it for this chunk."""
     if len(token) != TOKEN_SIZE or len(handle) != ID_SIZE:

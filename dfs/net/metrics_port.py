@@ -29,7 +29,7 @@ from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.metrics import BOUNDS_S, HistogramSnapshot
-from dfs.net.sockets import LOOK_AGAIN_S, AddressNotReady, address_text, listening_socket
+from dfs.net.sockets import BIND_RETRY_S, AddressNotReady, address_text, listening_socket
 
 CONNECTIONS_MAX = 4
 REQUEST_SIZE_MAX = 8192  # bytes of a request with its headers
@@ -84,7 +84,7 @@ class MetricsPort:
     def _run(self) -> None:
         sock = self._socket
         while sock is None:
-            if self._stop.wait(LOOK_AGAIN_S):
+            if self._stop.wait(BIND_RETRY_S):
                 return
             with contextlib.suppress(DfsError):
                 sock = self._open()
@@ -129,7 +129,7 @@ class MetricsPort:
     def _answer(self, connection: socket.socket, deadline: Deadline) -> None:
         status, content_type, body, is_head = b"200 OK", CONTENT_TYPE_LATEST, b"", False
         try:
-            method, target = request_of(connection, deadline)
+            method, target = read_request_head(connection, deadline)
         except BadRequestError as error:
             status, content_type, body = error.status, CONTENT_TYPE_TEXT, b"this port serves " + PATH.encode() + b"\n"
         else:
@@ -163,7 +163,7 @@ class BadRequestError(Exception):
         self.status = status
 
 
-def request_of(connection: socket.socket, deadline: Deadline) -> tuple[str, str]:
+def read_request_head(connection: socket.socket, deadline: Deadline) -> tuple[str, str]:
     """Read a request to the end of its headers; return its method and target."""
     data = b""
     while b"\r\n\r\n" not in data and b"\n\n" not in data:
@@ -236,7 +236,7 @@ class _Families(Collector):
         return self._collect()
 
 
-def page_of(collect: Callable[[], Iterable[Family]]) -> Callable[[], bytes]:
+def metrics_renderer(collect: Callable[[], Iterable[Family]]) -> Callable[[], bytes]:
     """Return a function that renders the metrics from `collect` and the standard process metrics."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Families(collect))

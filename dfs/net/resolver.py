@@ -79,7 +79,7 @@ class Resolver:
                 return known
             raise
 
-    async def places_soon(self, host: str, wait_s: float) -> ResolvedAddresses:
+    async def resolve_async(self, host: str, wait_s: float) -> ResolvedAddresses:
         """Return the addresses of a host without blocking the event loop."""
         import asyncio  # noqa: PLC0415 - blocking clients do not need it, and start 10% faster without it
 

@@ -30,7 +30,7 @@ NAME_WAIT_S: Final = 10.0  # the DNS timeout when there is no deadline; enough f
 CONNECT_ATTEMPT_S: Final = 2.0  # the connect timeout while other addresses remain; allows one SYN retransmission
 OWN_NAME_WAIT_S: Final = 0.25  # the DNS timeout for deciding whether a node is local; after it, use the network
 OWN_ADDRESS_AGE_S: Final = 30.0  # how long to cache that decision, because names and addresses can change
-LOOK_AGAIN_S: Final = 1.0  # the interval between attempts to bind an unavailable address
+BIND_RETRY_S: Final = 1.0  # the interval between attempts to bind an unavailable address
 WARN_INTERVAL_S: Final = 60.0  # the interval between log warnings about it
 MOVED_EVERY_S: Final = 5.0  # the interval between checks whether a host name resolves differently
 
@@ -87,7 +87,7 @@ def listening_socket(address: str, *, is_bulk: bool) -> socket.socket:
     Raise `ConfigError` on failure, or its subclass `AddressNotReady` if the failure may be transient.
     """
     host, port = split_bind_address(address)
-    resolved = listening_place(address)
+    resolved = resolve_listen_address(address)
     sock: socket.socket | None = None
     try:
         sock = socket.socket(resolved.family, resolved.kind, resolved.protocol)
@@ -102,7 +102,7 @@ def listening_socket(address: str, *, is_bulk: bool) -> socket.socket:
     return sock
 
 
-def listening_place(address: str) -> ResolvedAddress:
+def resolve_listen_address(address: str) -> ResolvedAddress:
     """Resolve the address to bind for `host:port`; raise the same errors as `listening_socket`."""
     host = split_bind_address(address)[0]
     try:

@@ -148,7 +148,7 @@ def read_pieces(path: Path) -> Iterator[bytes]:
     return open_checkpoint(path)[1]
 
 
-class CheckpointFolder:
+class CheckpointDirectory:
     """The directory that holds the newest checkpoint and the previous one."""
 
     def __init__(self, directory: Path, *, fsync: bool) -> None:
@@ -197,7 +197,7 @@ class CheckpointWriter:
     and exits with `os._exit`.
     """
 
-    def __init__(self, directory: CheckpointFolder) -> None:
+    def __init__(self, directory: CheckpointDirectory) -> None:
         self._directory = directory
         self._child = 0
         self._begun_s = 0.0
@@ -260,7 +260,7 @@ class CheckpointWriter:
 
 
 def _run_child(
-    directory: CheckpointFolder, head: CheckpointHead, dump: Callable[[], Iterator[bytes]], parent: int
+    directory: CheckpointDirectory, head: CheckpointHead, dump: Callable[[], Iterator[bytes]], parent: int
 ) -> None:
     """Write and publish the checkpoint in the child process, then exit."""
     status = _EXIT_NOT_OS
@@ -325,7 +325,7 @@ class CheckpointSender:
 class CheckpointReceiver:
     """A collector of one checkpoint's pieces. A gap or a piece of another checkpoint abandons the transfer."""
 
-    def __init__(self, directory: CheckpointFolder) -> None:
+    def __init__(self, directory: CheckpointDirectory) -> None:
         self._directory = directory
         self._draft = directory.root / "received.tmp"
         self._file: BinaryIO | None = None

@@ -34,7 +34,7 @@ from pysyncobj.transport import Transport
 from dfs.errors import ConfigError, DfsError, InternalError, StorageCorrupt, VersionMismatch
 from dfs.log import get_logger
 from dfs.raft import checkpoint
-from dfs.raft.checkpoint import CheckpointFolder, CheckpointHead, CheckpointPiece, Installation
+from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, CheckpointPiece, Installation
 from dfs.raft.journal import Journal, disk_error
 from dfs.raft.library_storage import LibraryCheckpoints, LibraryJournal
 from dfs.raft.records import RECOVERY_ADVICE, Entry
@@ -145,7 +145,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         name: str,
         peers: list[str],
         journal: Journal,
-        directory: CheckpointFolder,
+        directory: CheckpointDirectory,
         machine: StateMachine,
         outbox: Outbox,
         election_timeout_s: tuple[float, float],
@@ -194,7 +194,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._SyncObj__needLoadDumpFile = False
         self._load_at_start()
 
-    def _configuration(self, heartbeat_s: float, directory: CheckpointFolder) -> Any:
+    def _configuration(self, heartbeat_s: float, directory: CheckpointDirectory) -> Any:
         return SyncObjConf(
             autoTick=False,
             appendEntriesUseBatch=True,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from dfs.log import get_logger
 from dfs.raft import checkpoint
-from dfs.raft.checkpoint import CheckpointFolder, CheckpointHead, CheckpointPiece
+from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, CheckpointPiece
 from dfs.raft.journal import Journal
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class LibraryJournal:
 class LibraryCheckpoints:
     """pysyncobj's Serializer interface, backed by dfs checkpoints."""
 
-    def __init__(self, engine: Engine, directory: CheckpointFolder) -> None:
+    def __init__(self, engine: Engine, directory: CheckpointDirectory) -> None:
         self.directory = directory
         self.writer = checkpoint.CheckpointWriter(directory)
         self.receiver = checkpoint.CheckpointReceiver(directory)

@@ -21,7 +21,7 @@ from dfs.errors import DfsError, NoQuorum, Overloaded
 from dfs.feature_level import LEVEL_FIRST
 from dfs.log import get_logger
 from dfs.net.auth import ClusterKey
-from dfs.raft.checkpoint import CheckpointFolder
+from dfs.raft.checkpoint import CheckpointDirectory
 from dfs.raft.engine import LEADER, ROLES, Engine, EngineStopped
 from dfs.raft.identity import FILE as IDENTITY_FILE
 from dfs.raft.identity import Identity
@@ -120,7 +120,7 @@ class RaftNode:
         try:
             self._load_identity()
             journal = self.journal = Journal(self._directory / "log", name=self.name, fsync=self._fsync)
-            checkpoints = CheckpointFolder(self._directory / "checkpoints", fsync=self._fsync)
+            checkpoints = CheckpointDirectory(self._directory / "checkpoints", fsync=self._fsync)
             # A power loss can leave a log that a checkpoint has reset, without the checkpoint's last two entries.
             is_replaced = journal.is_reset and bool(checkpoints.indexes())
             self.membership.check(has_journal=bool(journal.entries) or is_replaced)

@@ -30,7 +30,7 @@ class LogEnd:
     index: int
 
 
-def read_folder(data_dir: Path, machine: StateMachine) -> LogEnd:
+def read_data_dir(data_dir: Path, machine: StateMachine) -> LogEnd:
     """Load the checkpoint and the whole log of a data directory into an empty state machine.
 
     Raise `ConfigError` if its master is running, `NotFound` if it has no log, and `StorageCorrupt` if it is damaged.

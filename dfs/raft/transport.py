@@ -16,7 +16,7 @@ from dfs.errors import AuthenticationFailed, ProtocolError
 from dfs.feature_level import LEVEL
 from dfs.log import get_logger
 from dfs.net.resolver import NAMES
-from dfs.net.sockets import NAME_WAIT_S, bind_error, listening_place, name_error, split_bind_address
+from dfs.net.sockets import NAME_WAIT_S, bind_error, name_error, resolve_listen_address, split_bind_address
 from dfs.raft.journal import Journal
 from dfs.raft.link import Link, LinkSession, pack_name
 from dfs.raft.wire import READ_INDEX_MESSAGES, Life, Ping, RaftMessage, Refused, encode_raft
@@ -76,7 +76,7 @@ class RaftTransport:
         """Start listening and dialing; raise `ConfigError` if the address cannot be bound."""
         self.filter, self._journal, self._on_messages = message_filter, journal, on_messages
         loop = asyncio.get_running_loop()
-        place, port = listening_place(self._address), split_bind_address(self._address)[1]
+        place, port = resolve_listen_address(self._address), split_bind_address(self._address)[1]
         try:
             self._server = await loop.create_server(self._accept, place.host, port)
         except OSError as error:
@@ -131,7 +131,7 @@ class RaftTransport:
         host, port = split_bind_address(self._addresses[peer])
         loop = asyncio.get_running_loop()
         try:
-            place = (await NAMES.places_soon(host, NAME_WAIT_S))[0]
+            place = (await NAMES.resolve_async(host, NAME_WAIT_S))[0]
         except (OSError, UnicodeError) as error:
             if self._is_new(peer, "name"):
                 _log.warning("raft_name_failed", peer=peer, reason=name_error(self._addresses[peer], error).message)

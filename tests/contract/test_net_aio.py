@@ -16,7 +16,7 @@ from dfs.config import split_address
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, InternalError, Overloaded, ProtocolError
 from dfs.net import aio_channel, aio_server
 from dfs.net.aio_channel import WRITE_BUFFER_MAX, AioChannel, FrameConnection
-from dfs.net.aio_server import AioLimits, AioServer, DirectFuture, RequestContext, ShortWay, _ServerConnection
+from dfs.net.aio_server import AioLimits, AioServer, DirectFuture, FastPath, RequestContext, _ServerConnection
 from dfs.net.auth import ClusterKey
 from dfs.net.frames import FrameParser, encode_frame
 from dfs.net.messages import Done, ErrorReply, ListTrash, Message, Ping, Stat, decode, encode
@@ -47,14 +47,14 @@ def only_connection(server: AioServer) -> _ServerConnection:
 def serve(
     answer: Answer,
     work: Callable[[AioServer], Awaitable[None]],
-    short_ways: dict[int, ShortWay] | None = None,
+    fast_paths: dict[int, FastPath] | None = None,
     **limits: Any,
 ) -> None:
     """Run `work` against a server whose handler is `answer`."""
 
     async def run() -> None:
         made = AioLimits(**{"drain_s": 1.0, **limits})
-        server = await AioServer.start("127.0.0.1:0", KEY, answer, allowed=ALLOWED, limits=made, short_ways=short_ways)
+        server = await AioServer.start("127.0.0.1:0", KEY, answer, allowed=ALLOWED, limits=made, fast_paths=fast_paths)
         try:
             await work(server)
         finally:

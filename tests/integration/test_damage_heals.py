@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dfs.chunk.tails.service import TAIL_FOLDER
+from dfs.chunk.tails.service import TAIL_DIRECTORY
 from dfs.chunk.volumes.volumes import VOLUME_CHUNK_MAX
 from dfs.client import DfsClient
 from dfs.ids import id_text
@@ -149,7 +149,7 @@ def test_damage_found_by_a_reader_is_repaired() -> None:
 
 def tails_of(cluster: ClusterUnderTest, name: str) -> list[str]:
     (disk,) = cluster.config.chunk_server(name).data_dirs
-    return sorted(path.name for path in (disk / TAIL_FOLDER).glob("*"))
+    return sorted(path.name for path in (disk / TAIL_DIRECTORY).glob("*"))
 
 
 def are_replicas_identical(cluster: ClusterUnderTest, client: DfsClient, paths: list[str]) -> bool:

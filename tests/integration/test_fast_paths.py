@@ -301,7 +301,7 @@ def never(*_: object) -> NoReturn:
 def test_read_has_the_same_outcome_on_both_paths(
     name: str, servers: list[LoopbackChunkServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chunk_reads, "PATIENCE_FIRST_S", 0.3 if name == "silence" else 60.0)
+    monkeypatch.setattr(chunk_reads, "HEDGE_DELAY_MAX_S", 0.3 if name == "silence" else 60.0)
     found = [read_with(servers, READS[name], is_fast=is_fast) for is_fast in (True, False)]
     assert found[0] == found[1]
 
@@ -324,7 +324,7 @@ def test_connection_is_pooled_under_its_own_server_when_locations_change(
     servers: list[LoopbackChunkServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread updates the replica locations while this one waits for the previous first server."""
-    monkeypatch.setattr(chunk_reads, "PATIENCE_FIRST_S", 0.01)
+    monkeypatch.setattr(chunk_reads, "HEDGE_DELAY_MAX_S", 0.01)
     handle = new_chunk_handle()
     for server in servers:
         put(server.store, DATA, handle)

@@ -83,7 +83,7 @@ def content(client: DfsClient, path: str) -> bytes:
 
 def test_short_circuit_read_detects_and_reports_corruption(cluster: MemoryCluster, assume_cached: None) -> None:
     for server in cluster.chunk_servers:
-        server.open_door()
+        server.open_local_socket()
     with cluster.client(reads=LOCAL) as client:
         data = stored(client, "/file", CHUNK)
         (handle,) = cluster.chunk_servers[0].store.handles()
@@ -101,7 +101,7 @@ def test_short_circuit_read_detects_and_reports_corruption(cluster: MemoryCluste
 
 def test_deleted_replica_stays_readable_through_its_descriptor(cluster: MemoryCluster, assume_cached: None) -> None:
     for server in cluster.chunk_servers:
-        server.open_door()
+        server.open_local_socket()
     with cluster.client(reads=LOCAL) as client:
         data = stored(client, "/file", CHUNK)
         with client.open("/file") as file:
@@ -118,7 +118,7 @@ def test_descriptor_stays_readable_after_the_server_stops(
 ) -> None:
     monkeypatch.setattr(local_reads, "WATCH_S", 3600.0)  # the next liveness check would notice the stopped server
     for server in cluster.chunk_servers:
-        server.open_door()
+        server.open_local_socket()
     with cluster.client(reads=LOCAL) as client:
         data = stored(client, "/file", CHUNK)
         with client.open("/file") as file:
@@ -136,7 +136,7 @@ def test_read_falls_back_to_tcp_when_no_descriptor_is_usable(
         assert content(client, "/file") == data  # no server has a local socket
         assert client.read_counts.local == 0
     for server in cluster.chunk_servers:
-        server.open_door()
+        server.open_local_socket()
     with cluster.client(reads=LOCAL) as client:  # memfd files do not support the residency check
         assert content(client, "/file") == data
         assert client.read_counts.local == 0
@@ -150,7 +150,7 @@ def test_uncached_ranges_are_read_through_the_server(
     cluster: MemoryCluster, assume_cached: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for server in cluster.chunk_servers:
-        server.open_door()
+        server.open_local_socket()
     preadv = os.preadv
 
     def half_in_memory(fd: int, buffers: list[memoryview], offset: int, flags: int = 0) -> int:
@@ -170,7 +170,7 @@ def test_uncached_ranges_are_read_through_the_server(
 
 def test_cached_descriptors_are_bounded_and_closed(cluster: MemoryCluster, assume_cached: None) -> None:
     for server in cluster.chunk_servers:
-        server.open_door()
+        server.open_local_socket()
 
     with cluster.client() as writer:
         data = stored(writer, "/file", 12 * CHUNK)
@@ -415,8 +415,8 @@ def test_without_hedging_a_read_fails_over_at_the_stall_timeout(
 def test_hedged_reads_are_rate_limited_when_all_servers_are_slow(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.client.read.chunks.PATIENCE_FIRST_S", 0.01)
-    monkeypatch.setattr("dfs.client.read.chunks.PATIENCE_MIN_S", 0.0)
+    monkeypatch.setattr("dfs.client.read.chunks.HEDGE_DELAY_MAX_S", 0.01)
+    monkeypatch.setattr("dfs.client.read.chunks.HEDGE_DELAY_MIN_S", 0.0)
 
     def slow(channel: Channel) -> bool:
         channel.receive = _delayed(channel.receive)  # type: ignore[method-assign,assignment]
@@ -439,7 +439,7 @@ def test_slow_replica_is_used_when_the_hedged_replicas_lack_the_chunk(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A server that lost the race has not failed, and no master is available to locate other replicas."""
-    monkeypatch.setattr("dfs.client.read.chunks.PATIENCE_FIRST_S", 0.01)
+    monkeypatch.setattr("dfs.client.read.chunks.HEDGE_DELAY_MAX_S", 0.01)
     with cluster.client() as writer:
         data = stored(writer, "/file", CHUNK)
     slow: list[int] = []

@@ -197,7 +197,7 @@ def test_spawned_process_has_a_session_of_its_own_and_no_input(tmp_path: Path) -
         "; time.sleep(2)"  # stay alive until spawn has identified the process
     )
     mark = spawn([sys.executable, "-c", program], os.environ, tmp_path / "out")
-    assert mark.wait_ended(30)
+    assert mark.wait_exited(30)
     assert (tmp_path / "out").read_text() == "awake True ''\n"
 
 
@@ -216,9 +216,9 @@ def test_spawn_works_without_pidfd_and_setsid_support(tmp_path: Path, monkeypatc
     test_spawned_process_has_a_session_of_its_own_and_no_input(tmp_path)
     mark = spawn_ready(SLEEPER, tmp_path / "sleeper")
     assert os.getsid(mark.pid) == mark.pid
-    assert not mark.wait_ended(0.0)
+    assert not mark.wait_exited(0.0)
     assert mark.send(signal.SIGTERM)
-    assert mark.wait_ended(30)
+    assert mark.wait_exited(30)
     assert not mark.send(signal.SIGTERM)
 
 

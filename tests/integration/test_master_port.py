@@ -43,7 +43,7 @@ class Ports:
                 self.trio.key,
                 service.handle,
                 allowed=service.allowed,
-                short_ways=service.short_ways,
+                fast_paths=service.fast_paths,
             )
             self.servers[name] = server
             self.channels[name] = await AioChannel.connect(server.address, self.trio.key, Deadline.after(10))

@@ -51,7 +51,7 @@ def assume_cached() -> Iterator[None]:
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
     with MemoryCluster(tmp_path_factory.mktemp("cluster"), chunk_size=CHUNK) as running:
         for server in running.chunk_servers:
-            server.open_door()
+            server.open_local_socket()
         yield running
 
 
@@ -373,7 +373,7 @@ def test_requested_reply_is_consumed_even_if_its_first_blocks_become_cached(
     monkeypatch.setattr(ReplicaReader, "patience_s", lambda _reader, _size: 0.0)
     with MemoryCluster(tmp_path, chunk_servers=1, chunk_size=CHUNK) as alone:
         (server,) = alone.chunk_servers
-        server.open_door()
+        server.open_local_socket()
         monkeypatch.setattr(  # every reply appears late
             Channel, "wait_readable", lambda at, until: at.address != server.address and wait_readable(at, until)
         )

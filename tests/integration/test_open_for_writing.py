@@ -243,16 +243,16 @@ def test_discard_wakes_a_blocked_writer(
 
 def test_idle_writer_releases_its_chunk_servers(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "PAUSE_S", 0.01)
-    paused, store = threading.Event(), writer._Sending._store_once
+    paused, store = threading.Event(), writer._StreamingUpload._store_once
 
-    def recording(sending: writer._Sending, chunk: writer._GrowingChunk) -> object:
+    def recording(sending: writer._StreamingUpload, chunk: writer._GrowingChunk) -> object:
         try:
             return store(sending, chunk)
         except writer._Pause:
             paused.set()
             raise
 
-    monkeypatch.setattr(writer._Sending, "_store_once", recording)
+    monkeypatch.setattr(writer._StreamingUpload, "_store_once", recording)
     data = os.urandom(2 * CHUNK + 100)
     with client.open("/slow", "wb") as file:
         file.write(data[: MIB + 1])
@@ -383,7 +383,7 @@ def test_failed_upload_aborts_its_transaction(client: DfsClient, monkeypatch: py
     file = transaction.open("/unstored")
     file.write(bytes(MIB + 1))
     with monkeypatch.context() as patch:
-        patch.setattr(writer._Sending, "end", fail)
+        patch.setattr(writer._StreamingUpload, "end", fail)
         with pytest.raises(ChainBroken):
             file.close()
     with pytest.raises(ChainBroken):

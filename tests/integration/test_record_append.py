@@ -18,7 +18,7 @@ import pytest
 
 from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.checksum import crc32c
-from dfs.chunk.tails.service import TAIL_FOLDER, TailReports
+from dfs.chunk.tails.service import TAIL_DIRECTORY, TailReports
 from dfs.client import DfsClient
 from dfs.client.appender import Appender
 from dfs.errors import (
@@ -455,7 +455,7 @@ def test_tail_is_dropped_only_after_its_chunk_is_committed(cluster: MemoryCluste
     reports.report()
     reports.close()
     assert head.service.tails.held() == ()
-    assert not list((head.tail_disks[0].path / TAIL_FOLDER).iterdir())
+    assert not list((head.tail_disks[0].path / TAIL_DIRECTORY).iterdir())
     assert content(client, "/sealed") == b"one"
 
 
@@ -507,7 +507,7 @@ def test_tail_on_an_unavailable_disk_is_not_discarded(cluster: MemoryCluster, cl
     tail, blind = tail_of(cluster), server_of(cluster, 1)
     for position in (0, 2):
         server_of(cluster, position).service.tails.drop(tail.handle)
-    directory = blind.tail_disks[0].path / TAIL_FOLDER
+    directory = blind.tail_disks[0].path / TAIL_DIRECTORY
     kept = directory.rename(directory.with_name("unmounted"))
     directory.touch()  # a regular file, so the tail directory cannot be read
     blind.stop()

@@ -57,12 +57,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]
                 client.put(bytes([number]) * 70_000, f"/many/of its own {number}")
             client.append_record("/log", b"a record")
         for server in running.chunk_servers:
-            open_door(server)
+            open_local_socket(server)
         yield running
         close_clients()
 
 
-def open_door(server: MemoryChunkServer) -> None:
+def open_local_socket(server: MemoryChunkServer) -> None:
     """Open the server's local socket and apply `intercept` to its connections too."""
     answer = server.service.local.handle
 
@@ -71,7 +71,7 @@ def open_door(server: MemoryChunkServer) -> None:
             answer(channel)
 
     vars(server.service.local)["handle"] = handle
-    server.open_door()
+    server.open_local_socket()
 
 
 @contextmanager

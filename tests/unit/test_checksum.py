@@ -14,7 +14,7 @@ from dfs import checksum
 from dfs.checksum import (
     BLOCK_SIZE,
     CRC_SIZE,
-    KnownEdges,
+    EdgeChecksumCache,
     block_checksums,
     block_count,
     combine,
@@ -144,7 +144,7 @@ def test_wrong_data_or_checksum_count_is_rejected() -> None:
 )
 def test_cached_edges_match_computed_edges(size: int, where: float, steps: int) -> None:
     data = memoryview(sample(size))
-    known = KnownEdges(size, block_checksums(data))
+    known = EdgeChecksumCache(size, block_checksums(data))
     offset = int(size * where) // 4096 * 4096
     length = min(steps * 4096, size - offset)
     assert known.of(offset, length) is None, "nothing was read yet"
@@ -158,7 +158,7 @@ def test_edges_of_a_corrupt_block_are_not_cached() -> None:
     data = sample(2 * BLOCK_SIZE)
     damaged = bytearray(data)
     damaged[5000] ^= 1
-    known = KnownEdges(len(data), block_checksums(data))
+    known = EdgeChecksumCache(len(data), block_checksums(data))
     known.record(0, memoryview(damaged))
     assert known.of(8192, 4096) is None
     assert known.of(BLOCK_SIZE, 4096) is not None

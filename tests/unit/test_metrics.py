@@ -31,13 +31,13 @@ from dfs.net.metrics_port import (
     CONNECTIONS_MAX,
     REQUEST_SIZE_MAX,
     MetricsPort,
+    metrics_renderer,
     open_metrics_port,
-    page_of,
 )
 from dfs.net.parts import DiskReport, HealingStatus, ScrubStatus
 from dfs.testing.cluster import wait_until
 from tests.support.doubles.memory_store import MemoryStore
-from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
+from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 ROOT = Path(__file__).parent.parent.parent
 Samples = dict[str, float]
@@ -60,7 +60,7 @@ def master_page(trio: MasterTrio, name: str) -> Samples:
         service=trio.services[name],
         connection_count=lambda: 5,
     )
-    return samples(page_of(metrics.families)())
+    return samples(metrics_renderer(metrics.families)())
 
 
 # --- counters and histograms
@@ -110,13 +110,13 @@ def test_the_leader_shows_files_durability_servers_and_times() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         for number in range(1, 4):
-            await PretendServer(trio, number).join()
+            await FakeChunkServer(trio, number).join()
         await trio.store("/a", 2 * MIB)
         await trio.store("/b", 10, replication=1)
         with pytest.raises(NotFound):
             await trio.ask(Stat("/nope"))
         trio.clock.advance(100)  # all are dead by then
-        await PretendServer(trio, 4).join()
+        await FakeChunkServer(trio, 4).join()
         page = master_page(trio, "m1")
         assert page["dfs_build_info{cluster=test,node=m1,role=master,version=0.1.0}"] == 1
         assert (page["dfs_master_is_leader"], page["dfs_master_role{role=leader}"]) == (1, 1)
@@ -141,7 +141,7 @@ def test_chunks_are_counted_by_live_replicas() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         for number in range(1, 6):
-            await PretendServer(trio, number).join()
+            await FakeChunkServer(trio, number).join()
         await trio.store("/five", 10, replication=5)
         await trio.store("/two", 3 * MIB, replication=2)
         page = master_page(trio, "m1")
@@ -153,7 +153,7 @@ def test_chunks_are_counted_by_live_replicas() -> None:
 
 def test_time_to_safe_is_omitted_while_unknown() -> None:
     busy = HealingStatus((1, 2, 3), 600, 4, 1, copying_count=5, copied_count=7, rate=100, eta_s=6.0, is_surveyed=True)
-    page = samples(page_of(lambda: healing_families(busy))())
+    page = samples(metrics_renderer(lambda: healing_families(busy))())
     assert [page[f"dfs_repair_waiting_chunks{{replicas={count}}}"] for count in ("0", "1", "2+")] == [1, 2, 3]
     assert (page["dfs_repair_copied_chunks_total"], page["dfs_time_to_healed_seconds"]) == (7, 6.0)
     assert "dfs_time_to_safe_seconds" not in page
@@ -162,7 +162,7 @@ def test_time_to_safe_is_omitted_while_unknown() -> None:
 def test_follower_omits_leader_only_metrics() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
-        await PretendServer(trio, 1).join()
+        await FakeChunkServer(trio, 1).join()
         page = master_page(trio, "m2")
         assert page["dfs_master_is_leader"] == 0
         assert "dfs_files" in page
@@ -200,7 +200,7 @@ def chunk_metrics() -> tuple[ChunkMetrics, ChunkService, LeaderConnection]:
 
 def test_chunk_server_reports_its_io_and_last_heartbeat() -> None:
     metrics, service, leader = chunk_metrics()
-    before = samples(page_of(metrics.families)())
+    before = samples(metrics_renderer(metrics.families)())
     assert "dfs_chunk_heartbeat_age_seconds" not in before
     service.meter.read(4096, time.perf_counter())
     service.meter.wrote(100, time.perf_counter())
@@ -210,7 +210,7 @@ def test_chunk_server_reports_its_io_and_last_heartbeat() -> None:
     copying = (ChunkHandle(b"x" * 16),)
     heartbeat = Heartbeat(new_server_id(), b"", 1000, 400, 7, 3, disks, copying=copying, disk_wait_ms=15, scrub=scrub)
     leader.acknowledged = Acknowledged(100.0, "127.0.0.1:2", heartbeat)
-    page = samples(page_of(metrics.families)())
+    page = samples(metrics_renderer(metrics.families)())
     assert page["dfs_chunk_sent_bytes_total"] == 4096
     assert page["dfs_chunk_received_bytes_total"] == 100
     assert page["dfs_chunk_read_seconds_count"] == 1
@@ -231,7 +231,7 @@ def test_unexpected_errors_are_counted_by_event() -> None:
         raise ZeroDivisionError
     except ZeroDivisionError:
         get_logger("dfs.test").exception("scrub_failed")
-    page = samples(page_of(chunk_metrics()[0].families)())
+    page = samples(metrics_renderer(chunk_metrics()[0].families)())
     assert page["dfs_unexpected_errors_total{event=scrub_failed}"] == before + 1
 
 
@@ -258,7 +258,7 @@ def all_names() -> set[str]:
 
     async def collect() -> None:
         trio = await MasterTrio().start()
-        await PretendServer(trio, 1).join()
+        await FakeChunkServer(trio, 1).join()
         metrics = MasterMetrics(name="m1", cluster="test", service=trio.leader, connection_count=lambda: 0)
         names.update(family.name for family in metrics.families())
 

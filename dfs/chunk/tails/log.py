@@ -147,7 +147,7 @@ class TailFile:
 
     def append(self, item: Round) -> None:
         """Commit a batch whose data is staged. Raise like `stage`; after an error, the caller must not append again."""
-        frame = encode_round(self.handle, item)
+        frame = encode_batch(self.handle, item)
         with self._writing:
             self._check_open()
             try:
@@ -261,7 +261,7 @@ def encode_start(handle: ChunkHandle, start: TailStart) -> bytes:
     return encode_frame(handle, _ENCODER.encode(msgspec.structs.replace(start, format=FORMAT_VERSION)))
 
 
-def encode_round(handle: ChunkHandle, item: Round) -> bytes:
+def encode_batch(handle: ChunkHandle, item: Round) -> bytes:
     return encode_frame(handle, _ENCODER.encode(item))
 
 

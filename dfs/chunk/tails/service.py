@@ -22,7 +22,7 @@ from dfs.chunk.chain import PeerConnections
 from dfs.chunk.descriptors import path_exists
 from dfs.chunk.disk import Disk
 from dfs.chunk.heartbeat import LeaderConnection
-from dfs.chunk.identity import COPY_SUFFIX, TAIL_FOLDER, TAIL_SUFFIX, sync_directory
+from dfs.chunk.identity import COPY_SUFFIX, TAIL_DIRECTORY, TAIL_SUFFIX, sync_directory
 from dfs.chunk.layout import CHUNK_SIZE_MAX, Footer
 from dfs.chunk.replicas import ChunkStore, Replica, checksums_of
 from dfs.chunk.streams import APPENDS_SIZE_MAX, ByteBudget
@@ -486,7 +486,7 @@ class TailDirectories:
     """The `tails/` directories of all disks, used round-robin. Failed disks are never used. Thread-safe."""
 
     def __init__(self, disks: Sequence[Disk]) -> None:
-        self._disks = {disk.path / TAIL_FOLDER: disk for disk in disks}
+        self._disks = {disk.path / TAIL_DIRECTORY: disk for disk in disks}
         self._directories = [directory for directory, disk in self._disks.items() if disk.is_usable()]
         self._counter = itertools.count(1)
         self._unread: list[Path] = []

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.checksum import BLOCK_SIZE, Buffer, KnownEdges
+from dfs.checksum import BLOCK_SIZE, Buffer, EdgeChecksumCache
 from dfs.chunk.descriptors import DescriptorCache, OpenFile, opened_fd, path_exists
 from dfs.chunk.disk import Ballast, Disk
 from dfs.chunk.group_commit import GroupCommit
@@ -101,7 +101,7 @@ class OpenRecord:
         self._files, self._file = files, file
         self.fd, self.start, self.footer, self.data = file.fd, start, footer, data
         self.is_shared = True
-        self.edges: KnownEdges | None = None
+        self.edges: EdgeChecksumCache | None = None
 
     def __enter__(self) -> OpenRecord:
         return self

@@ -128,7 +128,7 @@ def admin_masters(cli: Cli, as_json: bool) -> None:
         for error in errors:
             click.echo(f"dfs: admin masters: {output.escape_controls(error.message)}", err=True)
     if errors and len(errors) == len(answers):
-        if hint := cli.way_to_own_cluster():
+        if hint := cli.system_cluster_hint():
             click.echo(f"dfs: admin masters: {hint}", err=True)
         raise click.exceptions.Exit(exit_code_of(errors[0]))
     if lead is None or errors:
@@ -256,7 +256,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     from dfs.master.export import export_lines
     from dfs.master.raft_state import MasterState
     from dfs.raft.checkpoint import read_pieces, verify_checkpoint
-    from dfs.raft.offline import read_folder
+    from dfs.raft.offline import read_data_dir
 
     file = "-" if is_stdout(file) else file
     if file != "-":
@@ -279,7 +279,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
             pieces = read_pieces(_rewound_path(fetched.fileno()))
         else:
             state = MasterState()
-            index = read_folder(data_dir, state).index
+            index = read_data_dir(data_dir, state).index
             pieces = state.dump()
         count = size = 0
         target = stack.enter_context(_export_target(file))

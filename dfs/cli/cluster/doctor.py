@@ -153,7 +153,7 @@ def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
 def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     client = cli.client
     masters, unresponsive, asked_ms = ask_masters(client, config)
-    if not masters and (hint := cli.way_to_own_cluster()):
+    if not masters and (hint := cli.system_cluster_hint()):
         what = "no master answers, but this machine has its own cluster"
         yield warn("config", str(cli.settings_path), what, "commands use the cluster in your settings", hint)
     unlisted = _unlisted_leader(client, masters)

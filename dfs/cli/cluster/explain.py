@@ -14,7 +14,7 @@ from dfs.cli.cluster.fsck import full_path
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE
-from dfs.client.fsck import ChunkVerdict, Totals, is_file_healthy, judge_chunk
+from dfs.client.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy
 from dfs.errors import NotADirectory, NotFound
 from dfs.net.parts import FileStatus, Kind, TrashEntry
 
@@ -59,7 +59,7 @@ def _present(cli: Cli, status: FileStatus, facts: explanation.Facts) -> tuple[li
     endangered: list[str] = []
     found: list[tuple[int, int, ChunkVerdict]] = []
     for page in cli.client.inspection.survey(status.path):
-        verdicts = [judge_chunk(chunk, page.servers, {}, racks) for chunk in page.chunks]
+        verdicts = [classify_chunk(chunk, page.servers, {}, racks) for chunk in page.chunks]
         totals.add_page(page, verdicts, {})
         for file in page.files:
             if not is_file_healthy(file, verdicts) and len(endangered) < ENDANGERED_MAX:

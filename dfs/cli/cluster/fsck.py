@@ -17,7 +17,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, expand
 from dfs.cli.output import count_text
-from dfs.client.fsck import ChunkVerdict, Problem, Totals, judge_chunk
+from dfs.client.fsck import ChunkVerdict, Problem, Totals, classify_chunk
 from dfs.errors import InvalidArgument
 from dfs.net.messages import SurveyFilesReply
 from dfs.net.parts import SurveyedFile
@@ -78,7 +78,7 @@ def fsck_command(
         for tree in trees:
             for page in inspection.survey(tree, with_tokens=verify, with_tails=True):
                 findings = inspection.verify(tree, page) if verify else {}
-                verdicts = [judge_chunk(chunk, page.servers, findings, racks) for chunk in page.chunks]
+                verdicts = [classify_chunk(chunk, page.servers, findings, racks) for chunk in page.chunks]
                 totals.add_page(page, verdicts, findings)
                 printer.page(tree, page, verdicts)
                 raised_count += sum(_lacks_only_raised_goal(file, verdicts) for file in page.files)

@@ -45,7 +45,7 @@ def status_command(cli: Cli, as_json: bool) -> None:
         first, *rest = health.lines()
         output.line(first.replace(health.verdict, output.coloured(health.verdict, _COLOUR[health.verdict]), 1))
         output.lines(rest)
-        if health.verdict == "unreachable" and (hint := cli.way_to_own_cluster()):
+        if health.verdict == "unreachable" and (hint := cli.system_cluster_hint()):
             output.line(hint)
     raise click.exceptions.Exit(health.exit_code)
 

@@ -44,9 +44,9 @@ QUANTILE: Final = 0.95  # of recent first-byte latencies
 SAMPLES_MAX: Final = 200  # latencies kept for each size class
 SAMPLES_MIN: Final = 20  # samples needed before the quantile is used
 RECOMPUTE_EVERY: Final = 16  # the quantile is recomputed after this many samples
-PATIENCE_MIN_S: Final = 0.02  # minimum hedge delay; shorter delays are scheduling noise
-PATIENCE_FIRST_S: Final = 0.5  # initial and maximum hedge delay
-PATIENCE_FACTOR: Final = 2.0  # hedge delay as a multiple of the quantile
+HEDGE_DELAY_MIN_S: Final = 0.02  # minimum hedge delay; shorter delays are scheduling noise
+HEDGE_DELAY_MAX_S: Final = 0.5  # initial and maximum hedge delay
+HEDGE_DELAY_FACTOR: Final = 2.0  # hedge delay as a multiple of the quantile
 SHARE_MAX: Final = 0.05  # long-run ratio of hedged requests to reads
 BURST_MAX: Final = 4.0  # hedged requests allowed in a burst
 SIZE_CLASSES: Final = (64 * 1024, 1024 * 1024)  # upper bounds in bytes; larger reads form a third class
@@ -219,7 +219,7 @@ class ReplicaReader:
 
     def patience_s(self, size: int) -> float:
         """Return how long to wait for the first byte of a reply before it counts as late."""
-        return PATIENCE_FIRST_S if self._hedging is None else self._hedging.patience_s(size)
+        return HEDGE_DELAY_MAX_S if self._hedging is None else self._hedging.patience_s(size)
 
     def _is_cached_locally(self, server: ServerInfo, extent: LocatedExtent, start: int) -> bool:
         """Return whether the block at `start` is in the local page cache, which suggests that later ones are too."""
@@ -440,7 +440,7 @@ class _Latencies:
 
     def __init__(self) -> None:
         self.recent: deque[float] = deque(maxlen=SAMPLES_MAX)
-        self.patience_s = PATIENCE_FIRST_S
+        self.patience_s = HEDGE_DELAY_MAX_S
         self.unseen = 0
 
 
@@ -466,7 +466,7 @@ class Hedging:
             if len(times.recent) >= SAMPLES_MIN and times.unseen >= RECOMPUTE_EVERY:
                 times.unseen = 0
                 quantile = sorted(times.recent)[int(QUANTILE * (len(times.recent) - 1))]
-                times.patience_s = min(PATIENCE_FIRST_S, max(PATIENCE_MIN_S, PATIENCE_FACTOR * quantile))
+                times.patience_s = min(HEDGE_DELAY_MAX_S, max(HEDGE_DELAY_MIN_S, HEDGE_DELAY_FACTOR * quantile))
 
     def take(self) -> bool:
         """Take one hedged request from the budget; return False if the budget is exhausted."""

@@ -46,7 +46,7 @@ def system_config() -> Path | None:
     return path if os.access(path, os.R_OK) else None
 
 
-def way_to_own_cluster(named: str | None, environ: Mapping[str, str], settings: Settings) -> str:
+def system_cluster_hint(named: str | None, environ: Mapping[str, str], settings: Settings) -> str:
     """Return a hint for connection errors if the user's settings override the system-wide cluster, else ""."""
     own = system_config()
     if own is None or configuration.find_config(named, environ, Path.cwd()) or find_config(None, {}, settings) == own:

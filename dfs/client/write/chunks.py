@@ -210,7 +210,7 @@ def _server_errors(server: ServerInfo) -> Iterator[None]:
         yield
     except DfsError as error:
         reason, failed = error, servers_to_exclude(error, (server,))
-        if not isinstance(error, m.ABOUT_THE_CHUNK):  # the error is specific to this server, so others may succeed
+        if not isinstance(error, m.REQUEST_ERRORS):  # the error is specific to this server, so others may succeed
             text = f"chunk server {server.address} did not store the chunk: {error.message}"
             reason = ChainBroken(text, failed=server.address)
         raise ChunkNotWritten(reason, failed) from None

@@ -82,7 +82,7 @@ def assess(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Ass
     )
 
 
-def victim_of(
+def choose_surplus_replica(
     assessment: Assessment, fills: Mapping[ServerId, float], wanted: ServerId | None
 ) -> ServerSnapshot | None:
     """Choose the surplus replica to remove: prefer a rack with several, then `wanted`, then the fullest server."""

@@ -21,7 +21,7 @@ from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, UNSEEN_MAX_S, FailureHistory
 from dfs.master.healing.repair import CopyCandidate, CopyPlan, plan_repairs
 from dfs.master.healing.servers import Availability, ClusterView, Liveness, ServerSet
-from dfs.master.healing.survey import Assessment, Bucket, Survey, Work, assess, victim_of
+from dfs.master.healing.survey import Assessment, Bucket, Survey, Work, assess, choose_surplus_replica
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.reports import Reports, batches
@@ -198,7 +198,7 @@ class SurplusTask:
                 if chunk is None or handle in self._healing.copies:
                     continue
                 move_source = self._healing.move_sources.get(handle)
-                victim = victim_of(assess(chunk.servers, chunk.goal, server_set), fills, move_source)
+                victim = choose_surplus_replica(assess(chunk.servers, chunk.goal, server_set), fills, move_source)
                 if victim is not None and len(chosen[victim.server_id]) < self._healing.trims.room(victim.server_id):
                     chosen[victim.server_id].append(handle)
                     self._healing.move_sources.pop(handle, None)

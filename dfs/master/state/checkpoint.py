@@ -43,7 +43,7 @@ from dfs.paths import check_name
 
 PIECE_SIZE = 256 * 1024  # a piece ends once it reaches this many bytes; one row (a file's extents) can add 7 MiB
 KEY_TABLES = 16
-SEPARATION = "separation"  # name of the root row of an incremental copy; part of the format
+INCREMENTAL_COPY_NAME = "separation"  # name of the root row of an incremental copy; part of the format
 DAMAGED = "the checkpoint is damaged or has an unsupported format"
 
 
@@ -193,7 +193,7 @@ def _node_rows(parts: StateParts, trees: Iterable[Node]) -> Iterator[tuple[int, 
     for tree in chain(trees, parts.released):
         yield from rows(tree)
     for pending in parts.sharing.pending_copies.values():
-        yield from rows(pending.made, SEPARATION, shared[id(pending.table)])
+        yield from rows(pending.made, INCREMENTAL_COPY_NAME, shared[id(pending.table)])
 
 
 def _session_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
@@ -491,7 +491,7 @@ class Loader:
 
     def _attach_tree(self, node: Node, row: dumped.NodeRow) -> None:
         self._complete_trash()
-        if row.name == SEPARATION:
+        if row.name == INCREMENTAL_COPY_NAME:
             if not isinstance(node, Directory) or not 0 < row.size <= len(self.directories):
                 raise ValueError("an incremental copy has no source directory")
             self.parts.sharing.restore(self.directories[row.size - 1].entries, node)

@@ -89,7 +89,8 @@ class NodeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Nodes(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """All trees, in this order: the live namespace, trash entries, snapshots, the release queue, incremental copies.
 
-    The root row of an incremental copy is named `SEPARATION`. Its `size` is the number of the directory row (counted
+    The root row of an incremental copy is named `INCREMENTAL_COPY_NAME`.
+    Its `size` is the number of the directory row (counted
     from 1 across all trees) whose entries are being copied.
     """
 

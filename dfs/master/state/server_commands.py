@@ -118,14 +118,14 @@ def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     return Done()
 
 
-def begin_life(parts: StateParts, command: commands.BeginLife) -> Done:
+def begin_incarnation(parts: StateParts, command: commands.BeginLife) -> Done:
     if not 0 < command.life <= WRITER_ID_MAX:
         raise InvalidArgument(f"incarnation ID {command.life} is out of range")
     parts.writers.life = parts.writers.life or command.life
     return Done()
 
 
-def give_up_writes(parts: StateParts, command: commands.GiveUpWrites) -> Done:
+def abandon_writes(parts: StateParts, command: commands.GiveUpWrites) -> Done:
     """Abandon uncommitted chunks. The horizon is capped at the state clock, so later allocations stay valid."""
     if max(len(command.writers), len(command.living)) > WRITERS_MAX or ALL_WRITERS in (
         *command.writers,

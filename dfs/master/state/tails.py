@@ -229,7 +229,7 @@ class TailTable:
         history = self.histories.get(file.inode)
         return history is not None and history.versions[-1:] == (file.version,) and version in history.versions
 
-    def has_silent(self, idle_ms: int, now_ms: int) -> bool:
+    def has_idle_appenders(self, idle_ms: int, now_ms: int) -> bool:
         return any(self._has_idle_appender(history, idle_ms, now_ms) for history in self.histories.values())
 
     @staticmethod

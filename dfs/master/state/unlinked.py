@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from dfs.master.state.inodes import DETACHED
 from dfs.master.state.nodes import Directory, Node, account
-from dfs.net.messages import HOLDER_SILENCE_MS
+from dfs.net.messages import HOLDER_LEASE_MS
 
 
 @dataclass(slots=True, eq=False)
@@ -58,10 +58,10 @@ class UnlinkedList:
     @property
     def is_lease_fresh(self) -> bool:
         """Whether renewing the lease would change nothing."""
-        return self.leased_until_ms == self.clock_ms + HOLDER_SILENCE_MS
+        return self.leased_until_ms == self.clock_ms + HOLDER_LEASE_MS
 
     def renew_lease(self) -> None:
-        self.leased_until_ms = self.clock_ms + HOLDER_SILENCE_MS
+        self.leased_until_ms = self.clock_ms + HOLDER_LEASE_MS
 
     def get(self, number: int) -> Unlinked | None:
         return self._entries.get(number)

@@ -13,7 +13,7 @@ from dfs.net.messages.base import Message, message
 from dfs.net.parts import ReplicaReport
 
 STORE_SIZE_MAX: Final = 256 * 1024  # the largest chunk in one StoreChunk; larger chunks are no faster that way
-ABOUT_THE_CHUNK: Final = (  # errors caused by the request, which every server would return
+REQUEST_ERRORS: Final = (  # errors caused by the request, which every server would return
     ChunkExists,
     TokenExpired,
     TokenInvalid,

@@ -10,7 +10,7 @@ from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 
 FOUND_FILES_MAX = 1000  # in one FindFiles
-HOLDER_SILENCE_MS = 60_000  # the lease duration: a holder's locks are released after this long without renewal
+HOLDER_LEASE_MS = 60_000  # the lease duration: a holder's locks are released after this long without renewal
 
 
 @message(0x0190)
@@ -113,7 +113,7 @@ class KeepOpen(Message, frozen=True, array_like=True):
     """Report the inodes that a mount has open, so that they outlive their names. Reply: Done.
 
     A mount sends this before it opens its first file, and then every `KEEP_OPEN_EVERY_MS`, even with no file open. A
-    file without a name is released `HOLDER_SILENCE_MS` after the last report of it. `Unsupported` means that the
+    file without a name is released `HOLDER_LEASE_MS` after the last report of it. `Unsupported` means that the
     cluster does not accept inode paths yet (`dfs.paths.at_inode`); after one success it always does."""
 
     inodes: tuple[int, ...] = ()

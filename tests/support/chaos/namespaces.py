@@ -14,7 +14,7 @@ import socket
 from collections.abc import Sequence
 from types import TracebackType
 
-from dfs.chaos.journal import run_words
+from dfs.chaos.journal import run_subprocess
 from dfs.errors import DfsError
 
 NETWORK = "198.18.{}.{}"  # reserved for network tests by RFC 2544
@@ -121,7 +121,7 @@ def _claimed_subnet() -> tuple[int, socket.socket]:
 
 def _ip(*words: str, must: bool = True) -> str:
     try:
-        return run_words(("ip", *words))
+        return run_subprocess(("ip", *words))
     except DfsError:
         if must:
             raise

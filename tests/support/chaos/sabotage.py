@@ -76,7 +76,7 @@ def _read_barrier() -> contextlib.AbstractContextManager[Any]:
             known.fail(error)
         return known
 
-    return mock.patch.multiple(ReadIndexQueue, wait=answer, short_way=lambda *_: lambda *_: False)
+    return mock.patch.multiple(ReadIndexQueue, wait=answer, fast_path=lambda *_: lambda *_: False)
 
 
 def _session_dedupe() -> contextlib.AbstractContextManager[Any]:

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 
-from dfs.chaos.journal import run_words
+from dfs.chaos.journal import run_subprocess
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 
@@ -62,7 +62,7 @@ class SmallDisks:
                 image = self._images[directory] = self._store / str(number)
                 with image.open("wb") as file:
                     file.truncate(SIZE_MIB << 20)
-                run_words(("mkfs.ext4", "-q", "-F", "-m", "0", str(image)))
+                run_subprocess(("mkfs.ext4", "-q", "-F", "-m", "0", str(image)))
                 self._mount(directory)
         except BaseException:
             self.close()
@@ -85,7 +85,7 @@ class SmallDisks:
         deadline = Deadline.after(UNMOUNT_S)
         while True:
             try:
-                run_words(("umount", str(directory)))
+                run_subprocess(("umount", str(directory)))
                 break
             except DfsError:
                 if deadline.has_passed:
@@ -100,13 +100,13 @@ class SmallDisks:
         If another mount namespace kept a disk mounted, remounting it would reuse the shut-down superblock.
         """
         parent.mkdir(parents=True, exist_ok=True)
-        run_words(("mount", "--bind", str(parent), str(parent)))
+        run_subprocess(("mount", "--bind", str(parent), str(parent)))
         self._shared.append(parent)
-        run_words(("mount", "--make-private", str(parent)))
-        run_words(("mount", "--make-shared", str(parent)))
+        run_subprocess(("mount", "--make-private", str(parent)))
+        run_subprocess(("mount", "--make-shared", str(parent)))
 
     def _mount(self, directory: Path) -> None:
-        run_words(("mount", "-t", "ext4", "-o", "loop,discard", str(self._images[directory]), str(directory)))
+        run_subprocess(("mount", "-t", "ext4", "-o", "loop,discard", str(self._images[directory]), str(directory)))
         self._mounted.add(directory)
         directory.chmod(0o700)
 
@@ -114,8 +114,8 @@ class SmallDisks:
         """Lazily unmount all disks and delete their images."""
         while self._mounted:
             with contextlib.suppress(DfsError):
-                run_words(("umount", "--lazy", str(self._mounted.pop())))
+                run_subprocess(("umount", "--lazy", str(self._mounted.pop())))
         while self._shared:
             with contextlib.suppress(DfsError):
-                run_words(("umount", "--lazy", str(self._shared.pop())))
+                run_subprocess(("umount", "--lazy", str(self._shared.pop())))
         shutil.rmtree(self._store, ignore_errors=True)

@@ -16,7 +16,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
-from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerCard
+from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
 from dfs.chunk.replicator import Replicator
 from dfs.chunk.tails.service import TailReports
 from dfs.client import DfsClient, filesystem
@@ -325,7 +325,7 @@ class _ServerTasks:
             leader=self._leader,
             orders=self._orders,
             replicator=Replicator(server.store, cluster.key, server.address),
-            card=ServerCard(server.name, server.address, "default", os.urandom(16)),
+            card=ServerRegistration(server.name, server.address, "default", os.urandom(16)),
             cluster=ClusterFacts(),
             interval_s=HOUR_S,
             active_streams=lambda: 0,

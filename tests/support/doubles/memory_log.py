@@ -16,7 +16,7 @@ from typing import Any
 
 from dfs.errors import DfsError, DiskFailed, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.feature_level import LEVEL
-from dfs.raft.checkpoint import CheckpointFolder, CheckpointHead, write_checkpoint
+from dfs.raft.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
 from dfs.raft.replicated_log import CheckpointFile, LogStatus, StateMachine, Waiter
 
 
@@ -273,7 +273,7 @@ class MemoryLog:
     async def write_checkpoint(self, timeout_s: float) -> CheckpointFile:
         if self.disk is None:
             raise DiskFailed(f"master {self.name} has no disk to write a checkpoint to ({timeout_s:.1f} s)")
-        directory = CheckpointFolder(self.disk, fsync=False)
+        directory = CheckpointDirectory(self.disk, fsync=False)
         index = self._applied + 1
         draft = directory.path(index).with_suffix(".tmp")
         head = CheckpointHead((b"", index - 1, self._group.term), (b"", index, self._group.term))
@@ -283,7 +283,7 @@ class MemoryLog:
         return CheckpointFile(index, directory.path(index).stat().st_size, 0.0, directory.path(index))
 
     def checkpoint_file(self, index: int | None = None) -> CheckpointFile | None:
-        found = None if self.disk is None else CheckpointFolder(self.disk, fsync=False).find(index)
+        found = None if self.disk is None else CheckpointDirectory(self.disk, fsync=False).find(index)
         return None if found is None else CheckpointFile(found.index, found.size, 0.0, found.path)
 
     async def close(self) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 
-from dfs.checksum import Buffer, KnownEdges, first_bad_block
+from dfs.checksum import Buffer, EdgeChecksumCache, first_bad_block
 from dfs.chunk.layout import Footer
 from dfs.chunk.replicas import BlockSequence, Pace, Replica, ReplicaChanges, ReplicaWriter, Space
 from dfs.clock import SYSTEM_CLOCK, Clock
@@ -29,7 +29,7 @@ class MemoryReader:
         self.start = 0
         self.is_shared = False
         self.data = None
-        self.edges: KnownEdges | None = None
+        self.edges: EdgeChecksumCache | None = None
         self.footer = footer
 
     def __enter__(self) -> MemoryReader:

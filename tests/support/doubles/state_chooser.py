@@ -101,7 +101,7 @@ class StateChooser(Chooser):
                 lambda call: m.Truncate(call, path, 20, mtime_ns=rng.choice([7001, -1])),
                 lambda call: m.Delete(call, path, True, x),
                 PinInodes(tuple(rng.sample(self.inodes, len(self.inodes) // 2))),
-                ExpireLocks(m.HOLDER_SILENCE_MS, rng.choice([10_000, 60_000]), 1),
+                ExpireLocks(m.HOLDER_LEASE_MS, rng.choice([10_000, 60_000]), 1),
             ]
         )
 

@@ -40,7 +40,7 @@ from dfs.ids import ChunkHandle
 from dfs.local.process import ProcessMark
 from dfs.master.raft_state import MasterState
 from dfs.net.auth import ClusterKey
-from dfs.net.metrics_port import BadRequestError, request_of
+from dfs.net.metrics_port import BadRequestError, read_request_head
 from dfs.net.session import ANSWER_SIZE, Handshake, Role
 from dfs.raft.checkpoint import CheckpointHead, open_checkpoint, write_checkpoint
 from dfs.system.syscalls import memfd_create
@@ -232,7 +232,7 @@ def metrics_request(data: bytes) -> None:
     with peer, ours, contextlib.suppress(BadRequestError):
         peer.sendall(data)
         peer.shutdown(socket.SHUT_WR)
-        method, target = request_of(ours, Deadline.after(REQUEST_S))
+        method, target = read_request_head(ours, Deadline.after(REQUEST_S))
         assert method
         assert target
 

@@ -21,7 +21,7 @@ from dfs.chunk.tails.log import (
     Round,
     TailStart,
     check_records,
-    encode_round,
+    encode_batch,
     encode_start,
     parse_tail,
 )
@@ -175,7 +175,7 @@ def _records_sample() -> bytes:
 def _tail_log_sample() -> bytes:
     group = RecordGroup(b"a" * 16, 1, 1, (3, 2), (crc32c(b"abc"), crc32c(b"de")))
     start = TailStart(100, 1000, 250, (AppenderState(b"b" * 16, 3, (7,)),))
-    return b"\0\5abcde" + encode_start(HANDLE, start) + encode_round(HANDLE, Round(0, (group,)))
+    return b"\0\5abcde" + encode_start(HANDLE, start) + encode_batch(HANDLE, Round(0, (group,)))
 
 
 def _old_tail_log_sample() -> bytes:

@@ -45,7 +45,7 @@ class LoopbackChunkServer:
         self._thread.start()
         self._door: threading.Thread | None = None
 
-    def open_door(self) -> None:
+    def open_local_socket(self) -> None:
         """Start accepting local clients on the Unix socket."""
         arguments = (LocalListener.open(self.store.server_id), KEY, self.service.local.handle, LIMITS, self._stop)
         self._door = threading.Thread(target=serve_forever, args=arguments, daemon=True)

@@ -99,7 +99,7 @@ class MemoryChunkServer:
         )
         self._thread.start()
 
-    def open_door(self) -> None:
+    def open_local_socket(self) -> None:
         """Serve short-circuit local reads to clients in this process, as the daemon does on its machine."""
         door = LocalListener.open(self.store.server_id)
         self._door = threading.Thread(

@@ -15,7 +15,7 @@ from dfs.net.messages import (
     GetClusterStatusReply,
 )
 from dfs.net.parts import HealingStatus, ServerStatus
-from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
+from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 QUICK: dict[str, Any] = {"dead_after_s": 3.0, "repair_after_s": 10.0, "garbage_grace_s": 5.0, "balance": False}
 
@@ -27,7 +27,7 @@ def run(test: Coroutine[Any, Any, None]) -> None:
 class Scene:
     """Three masters and fake chunk servers. `pass_time` runs the tasks and heartbeats, except of servers in `away`."""
 
-    def __init__(self, trio: MasterTrio, servers: list[PretendServer]) -> None:
+    def __init__(self, trio: MasterTrio, servers: list[FakeChunkServer]) -> None:
         self.trio = trio
         self.servers = {server.name: server for server in servers}
         self.away: set[str] = set()
@@ -42,8 +42,8 @@ class Scene:
         await scene.pass_time(3)  # so that their first reports are compared
         return scene
 
-    async def join(self, number: int, *, rack: str = "", free: int = 1000 * MIB) -> PretendServer:
-        server = PretendServer(self.trio, number, rack=rack, free=free)
+    async def join(self, number: int, *, rack: str = "", free: int = 1000 * MIB) -> FakeChunkServer:
+        server = FakeChunkServer(self.trio, number, rack=rack, free=free)
         await server.join()
         self.servers[server.name] = server
         return server

@@ -37,7 +37,7 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import CallId, CopyFailure, CopyReplica, DeleteReplica, NewChunk, NewExtent, ReplicaReport
 from tests.support.in_process.healing import QUICK
-from tests.support.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 SERVERS = 6
 RACKS = 3
@@ -47,7 +47,7 @@ NO_CALL = CallId(SessionId(b""), 0, 0)  # placeholder until the put commits
 QUIET_STEPS_MAX = 200  # seconds without faults within which the cluster must heal
 
 
-class LateServer(PretendServer):
+class LateServer(FakeChunkServer):
     """A chunk server that executes orders after a random delay and may lose heartbeat replies."""
 
     def __init__(self, world: HealingWorld, number: int) -> None:

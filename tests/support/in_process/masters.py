@@ -1,6 +1,6 @@
 """The real master service over an in-memory log and a fake clock, in one process and without sockets.
 
-`MasterTrio` holds the masters of a test, and `PretendServer` sends them a chunk server's messages.
+`MasterTrio` holds the masters of a test, and `FakeChunkServer` sends them a chunk server's messages.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ class MasterTrio:
             self.services[name].state.check_invariants()
 
 
-class PretendServer:
+class FakeChunkServer:
     """The master-facing side of a fake chunk server. `replicas` holds its replicas by handle."""
 
     def __init__(self, trio: MasterTrio, number: int, *, rack: str = "", free: int = 1000 * MIB) -> None:

@@ -532,7 +532,7 @@ class _disk_crashes:  # noqa: N801 - used like a function
                 self._server(file).is_up = False  # after the fsync, before the acknowledgement
                 raise _CrashedError
             self._check_running(file)
-            self._server(file).crash_while_writing(world.rng, file, tail_log.encode_round(file.handle, item))
+            self._server(file).crash_while_writing(world.rng, file, tail_log.encode_batch(file.handle, item))
             raise _CrashedError
 
         tail_log.TailFile.append = cast(Any, append)  # type: ignore[method-assign]

@@ -72,7 +72,7 @@ class Master:
             assert self.apply(command) == m.Done()
 
     def serve(self, seconds):
-        self.apply(ExpireLocks(m.HOLDER_SILENCE_MS, seconds * 1000, 1))
+        self.apply(ExpireLocks(m.HOLDER_LEASE_MS, seconds * 1000, 1))
         self.settle()
 
     def settle(self):

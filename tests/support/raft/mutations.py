@@ -18,7 +18,7 @@ from dfs.raft import checkpoint, membership, records
 from dfs.raft import engine as raft_engine
 from dfs.raft import journal as raft_journal
 from dfs.raft import node as raft_node
-from dfs.raft.checkpoint import CheckpointFolder
+from dfs.raft.checkpoint import CheckpointDirectory
 from dfs.raft.engine import Engine
 from dfs.raft.identity import Identity
 from dfs.raft.journal import Journal
@@ -90,11 +90,11 @@ def _directories_not_synced() -> list[Change]:
 
 @_mutation("fsync of checkpoint files before their rename")
 def _checkpoint_not_synced() -> list[Change]:
-    def make(directory: Path, *, fsync: bool) -> CheckpointFolder:
+    def make(directory: Path, *, fsync: bool) -> CheckpointDirectory:
         del fsync
-        return CheckpointFolder(directory, fsync=False)
+        return CheckpointDirectory(directory, fsync=False)
 
-    return [(raft_node, "CheckpointFolder", make)]
+    return [(raft_node, "CheckpointDirectory", make)]
 
 
 @_mutation("rewriting and fsyncing the journal tail that a killed process left in the page cache")

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import DfsError
-from dfs.raft.checkpoint import CheckpointFolder
+from dfs.raft.checkpoint import CheckpointDirectory
 from dfs.raft.engine import Engine
 from dfs.raft.identity import Identity
 from dfs.raft.journal import SPARE_THREAD, Journal
@@ -84,7 +84,7 @@ class SingleNode:
         self.machine = CommandList()
         self.journal = Journal(directory / "log", name=own, fsync=False, segment_size=16 * 1024)
         self.transport = Recorder(own, list(peers))
-        self.checkpoints = CheckpointFolder(directory / "checkpoints", fsync=False)
+        self.checkpoints = CheckpointDirectory(directory / "checkpoints", fsync=False)
         self.engine = Engine(
             name=own,
             peers=list(peers),

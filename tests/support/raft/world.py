@@ -317,7 +317,7 @@ class RaftWorld:
         if self.duplicate_rate and process is not None and process.is_started and self.net.is_open(peer, host.computer):
             self.loop.call_soon(process.receive_duplicate, peer, message, context=process.machine.context.copy())
 
-    def _make_checkpoint_writer(self, directory: raft_checkpoint.CheckpointFolder) -> CheckpointWriter:
+    def _make_checkpoint_writer(self, directory: raft_checkpoint.CheckpointDirectory) -> CheckpointWriter:
         return _VirtualCheckpointWriter(self, directory)
 
 
@@ -484,7 +484,7 @@ class VirtualWriter:
 class _VirtualCheckpointWriter(CheckpointWriter):
     """A checkpoint writer that captures the state immediately, like a fork, and writes it after a delay."""
 
-    def __init__(self, world: RaftWorld, directory: raft_checkpoint.CheckpointFolder) -> None:
+    def __init__(self, world: RaftWorld, directory: raft_checkpoint.CheckpointDirectory) -> None:
         super().__init__(directory)
         self._world = world
         self._status: int | None = None

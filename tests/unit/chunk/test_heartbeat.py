@@ -22,7 +22,7 @@ from dfs.chunk.heartbeat import (
     DeletionOrders,
     Heartbeats,
     LeaderConnection,
-    ServerCard,
+    ServerRegistration,
 )
 from dfs.chunk.replicator import Replicator
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
@@ -50,7 +50,7 @@ from tests.support.doubles.memory_store import MemoryStore
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")
 SERVER = ServerId(bytes(range(16)))
-CARD = ServerCard("c1", "127.0.0.1:7421", "r1", b"incarnation 1")
+CARD = ServerRegistration("c1", "127.0.0.1:7421", "r1", b"incarnation 1")
 INTERVAL_S = 1.0
 SCRUB = ScrubStatus(verified_count=1, verified_size=2, corrupt_count=3, lap_progress=0.5, last_lap_ms=4)
 ALIVE = HeartbeatReply(must_register=False, must_report=False)

@@ -17,7 +17,7 @@ from dfs.chunk.identity import DataDirectory
 from dfs.chunk.replicas import Space
 from dfs.chunk.tails.log import JOURNAL_START, TAIL_SUFFIX, TailFile, TailLog, TailStart
 from dfs.chunk.tails.open_tail import Forward, OpenTail, PendingAck
-from dfs.chunk.tails.service import TAIL_FOLDER, TAIL_PAYLOAD_MAX, TailService, receive_records
+from dfs.chunk.tails.service import TAIL_DIRECTORY, TAIL_PAYLOAD_MAX, TailService, receive_records
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import (
     ChunkCorrupt,
@@ -212,8 +212,8 @@ def test_tails_are_not_created_on_failed_or_full_disks(tmp_path: Path) -> None:
     late.fail("broken since")
     for _ in range(5):
         create(service)
-    assert not (failed.path / TAIL_FOLDER).exists()  # the path may now be a bare mount point
-    assert [len(list((disk.path / TAIL_FOLDER).iterdir())) for disk in (good, full, late)] == [5, 0, 0]
+    assert not (failed.path / TAIL_DIRECTORY).exists()  # the path may now be a bare mount point
+    assert [len(list((disk.path / TAIL_DIRECTORY).iterdir())) for disk in (good, full, late)] == [5, 0, 0]
     good.fail("broken at last")
     with pytest.raises(DiskFull):
         create(service)
@@ -235,7 +235,7 @@ def test_tail_is_reported_missing_only_if_all_disks_are_healthy(tmp_path: Path) 
     with pytest.raises(DiskFailed):
         service_on(good, failed).reply(PublishTail(handle, b"", 3), b"")
     unreadable = disk_at(tmp_path / "unreadable")
-    (unreadable.path / TAIL_FOLDER).touch()
+    (unreadable.path / TAIL_DIRECTORY).touch()
     with pytest.raises(DiskFailed):
         service_on(good, unreadable).reply(FenceTail(handle, b""), b"")
 

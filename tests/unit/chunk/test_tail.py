@@ -19,8 +19,8 @@ from dfs.chunk.tails.log import (
     TailLog,
     TailStart,
     check_records,
+    encode_batch,
     encode_frame,
-    encode_round,
 )
 from dfs.chunk.tails.order import Sequencer
 from dfs.errors import (
@@ -247,7 +247,7 @@ def test_round_with_missing_data_is_a_torn_write(tmp_path: Path) -> None:
 def test_flipped_bit_never_yields_wrong_data(tmp_path: Path) -> None:
     _, batches, content = filled(tmp_path / TAIL, 3)
     both, bad = parts_of(tmp_path / TAIL), tmp_path / f"bad{TAIL_SUFFIX}"
-    last = (batches[-1].offset, len(both[1]) - len(encode_round(HANDLE, batches[-1])))
+    last = (batches[-1].offset, len(both[1]) - len(encode_batch(HANDLE, batches[-1])))
     outcomes = set()
     for part, position in [(which, location) for which in (0, 1) for location in range(0, len(both[which]), 3)]:
         pieces = [bytearray(both[0]), bytearray(both[1])]

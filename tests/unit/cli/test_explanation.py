@@ -11,7 +11,7 @@ import pytest
 
 from dfs.cli import output
 from dfs.cli.cluster.explanation import Facts, explain_absent, explain_directory, explain_file, group_chunks
-from dfs.client.fsck import ChunkVerdict, Problem, Totals, judge_chunk
+from dfs.client.fsck import ChunkVerdict, Problem, Totals, classify_chunk
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import (
@@ -54,7 +54,7 @@ def verdict(known: Facts, *numbers: int, goal: int = 3) -> ChunkVerdict:
     infos = [known.servers[ServerId(bytes([number]) * 16)].info for number in numbers]
     chunk = SurveyedChunk(ChunkHandle(bytes(16)), 64 * MIB, 7, goal, tuple(range(len(infos))))
     racks = frozenset(status.info.rack for status in known.servers.values() if status.state != "dead")
-    return judge_chunk(chunk, infos, {}, racks)
+    return classify_chunk(chunk, infos, {}, racks)
 
 
 def explain_text(known: Facts, *verdicts: ChunkVerdict, replication: int = 3) -> str:

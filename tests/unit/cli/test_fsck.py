@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from click.testing import Result
 
-from dfs.client.fsck import Problem, Totals, judge_chunk
+from dfs.client.fsck import Problem, Totals, classify_chunk
 from dfs.client.inspection import Finding, Findings
 from dfs.errors import NoQuorum
 from dfs.ids import ChunkHandle, ServerId
@@ -85,15 +85,15 @@ def test_verdict_on_a_chunk(replicas: str, words: str) -> None:
         if mark in kinds:
             findings[HANDLE, info.server_id] = kinds[mark]
     chunk = SurveyedChunk(HANDLE, 10, 7, 3, tuple(range(len(servers))))
-    verdict = judge_chunk(chunk, servers, findings, frozenset({"r1", "r2"}))
+    verdict = classify_chunk(chunk, servers, findings, frozenset({"r1", "r2"}))
     assert verdict.words() == words
 
 
 def test_single_rack_cluster_has_no_misplaced_chunks() -> None:
     servers = [server(1, "r1"), server(2, "r1")]
     chunk = SurveyedChunk(HANDLE, 10, 7, 2, (0, 1))
-    assert judge_chunk(chunk, servers, {}, frozenset({"r1"})).problems == ()
-    assert judge_chunk(chunk, servers, {}, frozenset({"r1", "r2"})).problems == (Problem.MISPLACED,)
+    assert classify_chunk(chunk, servers, {}, frozenset({"r1"})).problems == ()
+    assert classify_chunk(chunk, servers, {}, frozenset({"r1", "r2"})).problems == (Problem.MISPLACED,)
 
 
 def test_misplaced_chunks_leave_a_tree_healthy() -> None:

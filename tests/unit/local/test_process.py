@@ -29,7 +29,7 @@ def daemon(tmp_path: Path) -> Iterator[ProcessMark]:
     process._spawned.cache_clear()
     yield identity
     identity.send(signal.SIGKILL)
-    assert identity.wait_ended(TIMEOUT_S)
+    assert identity.wait_exited(TIMEOUT_S)
 
 
 def test_pid_file_holds_only_the_pid_and_round_trips(daemon: ProcessMark, tmp_path: Path) -> None:

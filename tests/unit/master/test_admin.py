@@ -41,7 +41,7 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import NewAttributes
 from dfs.raft.checkpoint import read_pieces
-from tests.support.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 
 def run(test: Callable[[MasterTrio], Awaitable[None]]) -> None:
@@ -188,7 +188,7 @@ def test_stale_reads_work_without_a_leader() -> None:
 
 def test_follower_presumes_all_servers_alive() -> None:
     async def test(trio: MasterTrio) -> None:
-        servers = [PretendServer(trio, number) for number in (1, 2, 3)]
+        servers = [FakeChunkServer(trio, number) for number in (1, 2, 3)]
         for server in servers:
             await server.join()
         await trio.store("/f")
@@ -205,7 +205,7 @@ def test_follower_presumes_all_servers_alive() -> None:
 # --- upgrades
 
 
-async def _register(trio: MasterTrio, server: PretendServer, level: int) -> None:
+async def _register(trio: MasterTrio, server: FakeChunkServer, level: int) -> None:
     await trio.ask(
         RegisterServer(server.server_id, server.name, server.address, server.rack, server.incarnation, 1 << 30, level)
     )
@@ -218,7 +218,7 @@ def test_upgrade_finishes_only_when_every_node_is_upgraded() -> None:
             assert (reply.level, reply.newest) == (LEVEL_FIRST, LEVEL)
             return reply.missing
 
-        server = PretendServer(trio, 1)
+        server = FakeChunkServer(trio, 1)
         await _register(trio, server, LEVEL_FIRST)
         trio.logs["m2"].level = LEVEL_FIRST
         trio.group.cut_off("m3")
@@ -272,7 +272,7 @@ def test_next_leader_completes_an_interrupted_finish_upgrade() -> None:
 
 def test_drained_server_does_not_block_an_upgrade() -> None:
     async def test(trio: MasterTrio) -> None:
-        server = PretendServer(trio, 1)
+        server = FakeChunkServer(trio, 1)
         await server.join()
         await trio.store("/f", replication=1)
         await trio.leader.leadership.propose_or_raise(SetServerMode(server.server_id, True, 0))
@@ -285,7 +285,7 @@ def test_drained_server_does_not_block_an_upgrade() -> None:
 
 def test_upgrade_under_a_new_leader_waits_for_every_server_to_register() -> None:
     async def test(trio: MasterTrio) -> None:
-        server = PretendServer(trio, 1)
+        server = FakeChunkServer(trio, 1)
         await _register(trio, server, LEVEL)
         trio.group.elect("m2")
         trio.group.elect("m1")

@@ -29,7 +29,7 @@ from dfs.net.messages import (
 from dfs.net.parts import DiskReport
 from dfs.testing.clock import FakeClock
 from tests.support.in_process.healing import run
-from tests.support.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 DAY_S = 86400
 DAY_MS = DAY_S * 1000
@@ -114,7 +114,7 @@ def test_cluster_time_is_correct_after_suspend(monkeypatch: pytest.MonkeyPatch) 
 # --- in the masters -----------------------------------------------------------------------------------
 
 
-async def beat(server: PretendServer, clock_ms: int) -> HeartbeatReply:
+async def beat(server: FakeChunkServer, clock_ms: int) -> HeartbeatReply:
     """Send a heartbeat that includes the server's wall-clock time."""
     size, free = 2 * server.free, server.free
     disks = (DiskReport("/data", size, free, 0, "ok"),)
@@ -122,10 +122,10 @@ async def beat(server: PretendServer, clock_ms: int) -> HeartbeatReply:
     return await server.trio.expect(HeartbeatReply, message)
 
 
-async def started() -> tuple[MasterTrio, list[PretendServer]]:
+async def started() -> tuple[MasterTrio, list[FakeChunkServer]]:
     """Return masters and three chunk servers with correct clocks. Trash is kept for a day."""
     trio = await MasterTrio(trash_keep_s=float(DAY_S)).start()
-    servers = [PretendServer(trio, number) for number in range(1, 4)]
+    servers = [FakeChunkServer(trio, number) for number in range(1, 4)]
     for server in servers:
         await server.join()
         await beat(server, trio.clock.wall_ms())

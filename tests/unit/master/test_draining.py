@@ -22,7 +22,7 @@ from dfs.net.messages import (
     SetMaintenanceReply,
 )
 from tests.support.in_process.healing import Scene, run
-from tests.support.in_process.masters import MIB, PretendServer
+from tests.support.in_process.masters import MIB, FakeChunkServer
 
 # --- draining, maintenance, removal -----------------------------------------------------------------
 
@@ -279,7 +279,7 @@ def test_wiped_server_is_refilled_and_its_old_id_removed() -> None:
         handles = await scene.store("/f", 6)
         await scene.pass_time(2)
         old = scene.servers.pop("c1")
-        new = PretendServer(scene.trio, 9)
+        new = FakeChunkServer(scene.trio, 9)
         new.name, new.address, new.rack = old.name, old.address, old.rack
         await new.join()
         scene.servers["c1"] = new
@@ -414,7 +414,7 @@ def test_full_or_failed_disks_get_no_copies(state: str) -> None:
 def test_servers_with_duplicate_names_can_be_addressed_by_id() -> None:
     async def test() -> None:
         scene = await Scene.begin(3)
-        other = PretendServer(scene.trio, 7)
+        other = FakeChunkServer(scene.trio, 7)
         other.name = "c1"
         await other.join()
         error = await scene.trio.refused(SetMaintenance("c1", 5.0))

@@ -25,7 +25,7 @@ from dfs.net.messages import (
     SurveyFilesReply,
     Touch,
 )
-from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
+from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 Shape = dict[str, "int | Shape"]  # name -> a file's extent count, or a directory's contents
 
@@ -148,7 +148,7 @@ def test_survey_returns_files_with_chunks_goals_and_replicas() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         for number in range(1, 5):
-            await PretendServer(trio, number).join()
+            await FakeChunkServer(trio, number).join()
         await trio.ask(MakeDirectory(trio.call(), "/d"))
         two = await trio.store("/d/two", 2 * MIB, replication=2)
         await trio.ask(Touch(trio.call(), "/d/empty"))
@@ -180,7 +180,7 @@ def test_page_after_a_deleted_cursor_starts_at_the_next_entry() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         for number in range(1, 4):
-            await PretendServer(trio, number).join()
+            await FakeChunkServer(trio, number).join()
         await trio.ask(MakeDirectory(trio.call(), "/d"))
         for name in "abcd":
             await trio.store(f"/d/{name}", 10)
@@ -198,7 +198,7 @@ def test_page_after_a_deleted_cursor_starts_at_the_next_entry() -> None:
 def test_report_has_healing_settings_and_server_workloads() -> None:
     async def test() -> None:
         trio = await MasterTrio(repair_after_s=77.0).start()
-        server = PretendServer(trio, 1)
+        server = FakeChunkServer(trio, 1)
         await server.register()
         assert (await trio.expect(GetReportReply, GetReport())).loads == (), "no heartbeat yet"
         await server.join()

@@ -24,7 +24,7 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import CopyFailure, NewChunk, NewExtent
 from tests.support.in_process.healing import Scene, run
-from tests.support.in_process.masters import MIB, PretendServer
+from tests.support.in_process.masters import MIB, FakeChunkServer
 
 # --- repair ---------------------------------------------------------------------------------------
 
@@ -214,7 +214,7 @@ def test_surplus_from_a_returning_server_is_deleted_after_the_grace_period() -> 
     run(test())
 
 
-async def unlisted(scene: Scene) -> tuple[ChunkHandle, PretendServer]:
+async def unlisted(scene: Scene) -> tuple[ChunkHandle, FakeChunkServer]:
     """Store a chunk with one surplus replica; return its handle and the server whose replica was unlisted."""
     (handle,) = await scene.store("/f")
     spare = next(server for name, server in scene.servers.items() if name not in scene.holders(handle))

@@ -15,7 +15,7 @@ from dfs.master.tasks import LocksTask, TrashTask
 from dfs.net import messages as m
 from dfs.net.parts import HeldTail, NewAttributes, PackedFile
 from dfs.paths import at_inode
-from tests.support.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 
 def in_loop(test):
@@ -31,7 +31,7 @@ class Cluster:
 
     async def start(self, level=LEVEL):
         self.trio = await MasterTrio(replication=1).start()
-        self.server = PretendServer(self.trio, 1)
+        self.server = FakeChunkServer(self.trio, 1)
         await self.server.join()
         self.leader, self.state = self.trio.leader, self.trio.leader.state
         self.leader.tails.ask = self._answer

@@ -17,7 +17,7 @@ from dfs.master.state import parts as limits
 from dfs.master.tasks import OptionsTask
 from dfs.net.messages import Allocate, AllocateReply, CommitFile, Delete, EmptyTrash, MakeDirectory, Touch, Undelete
 from dfs.net.parts import AllocatedChunk, NewChunk, NewExtent
-from tests.support.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 GRACE_S = 1000.0
 
@@ -26,10 +26,10 @@ def run(test: Coroutine[Any, Any, None]) -> None:
     asyncio.run(test)
 
 
-async def started(**settings: Any) -> tuple[MasterTrio, PretendServer]:
+async def started(**settings: Any) -> tuple[MasterTrio, FakeChunkServer]:
     """Return masters whose options are set, and one chunk server that has reported."""
     trio = await MasterTrio(**{"orphan_grace_s": GRACE_S, **settings}).start()
-    server = PretendServer(trio, 1)
+    server = FakeChunkServer(trio, 1)
     await server.join()
     await trio.leader.reports.compare_next()
     await update_options(trio)
@@ -41,7 +41,7 @@ async def update_options(trio: MasterTrio) -> None:
     await OptionsTask(trio.config, trio.leader.state, trio.leader.leadership).run_once()
 
 
-async def written(trio: MasterTrio, server: PretendServer) -> ChunkHandle:
+async def written(trio: MasterTrio, server: FakeChunkServer) -> ChunkHandle:
     """Allocate a chunk and write it."""
     reply = await trio.expect(AllocateReply, Allocate(1))
     handle = reply.chunks[0].handle
@@ -50,12 +50,12 @@ async def written(trio: MasterTrio, server: PretendServer) -> ChunkHandle:
     return handle
 
 
-def commit_of(trio: MasterTrio, server: PretendServer, handle: ChunkHandle) -> CommitFile:
+def commit_of(trio: MasterTrio, server: FakeChunkServer, handle: ChunkHandle) -> CommitFile:
     chunk = NewChunk(handle, 1000, 7, (server.server_id,))
     return CommitFile(trio.call(), "/f", (chunk,), (NewExtent(0, 0, 1000),), 1)
 
 
-async def ordered_deletions(server: PretendServer) -> set[ChunkHandle]:
+async def ordered_deletions(server: FakeChunkServer) -> set[ChunkHandle]:
     """Send a full report, and return the chunks whose deletion is ordered in the replies."""
     return {order.handle for reply in await server.report() for order in reply.orders}
 
@@ -112,7 +112,7 @@ def test_deposed_leader_may_allocate_because_the_real_leader_validates_the_commi
         depose_unnoticed(trio)
         late, good = await allocate_at(trio, "m1"), await allocate_at(trio, "m1")
         assert late.handle != good.handle
-        stranger = PretendServer(trio, 9)
+        stranger = FakeChunkServer(trio, 9)
         refused = await trio.refused(commit_of(trio, stranger, late.handle))
         assert isinstance(refused, InvalidArgument), "a server that is not registered with the true leader"
         await trio.ask(commit_of(trio, server, good.handle))  # the data is where the commit says, so it is valid
@@ -194,7 +194,7 @@ def test_state_created_with_a_lagging_clock_keeps_replicas_of_the_old_state() ->
         true_ms = trio.clock.wall_ms()
         trio.clock.step_wall(-1000 * GRACE_S)
         await trio.start()
-        server = PretendServer(trio, 1)
+        server = FakeChunkServer(trio, 1)
         for age_s in range(2 * ORPHANS_MAX):
             server.put(new_chunk_handle(round(true_ms - 5_000 * GRACE_S) - age_s), 1000, 7)
         await server.join()

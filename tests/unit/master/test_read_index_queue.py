@@ -63,7 +63,7 @@ class Reads:
     def ask_fast_path(self, header: bytes, wait_s: float = WAIT_S) -> list[Message] | None:
         """Send a read on the fast path; return the list that will hold the reply, or None if the path declines it."""
         answers: list[Message] = []
-        way = self.queue.short_way(Stat, self._read, lambda message: not message.stale_ms)
+        way = self.queue.fast_path(Stat, self._read, lambda message: not message.stale_ms)
         return answers if way(header, wait_s, answers.append) else None
 
     def _read(self, message: Stat) -> Message:

@@ -9,12 +9,12 @@ import pytest
 from dfs.errors import Conflict
 from dfs.ids import ServerId, new_chunk_handle
 from dfs.master.state.commands import BeginTail, SetServerMode
-from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
+from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 
-async def start() -> tuple[MasterTrio, list[PretendServer]]:
+async def start() -> tuple[MasterTrio, list[FakeChunkServer]]:
     trio = await MasterTrio().start()
-    servers = [PretendServer(trio, number) for number in (1, 2)]
+    servers = [FakeChunkServer(trio, number) for number in (1, 2)]
     for server in servers:
         await server.join()
     return trio, servers

@@ -22,7 +22,7 @@ from dfs.master.healing.repair import (
     plan_repairs,
 )
 from dfs.master.healing.servers import Availability, ServerSet, ServerSnapshot
-from dfs.master.healing.survey import Bucket, Survey, Work, assess, victim_of
+from dfs.master.healing.survey import Bucket, Survey, Work, assess, choose_surplus_replica
 from dfs.master.state.chunkmap import ReplicaSet
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX
@@ -100,12 +100,14 @@ def test_trim_prefers_a_rack_with_two_replicas_then_the_fullest_server() -> None
     server_set = ServerSet([member(1), member(2, rack="x"), member(3, rack="x"), member(4)])
     fills = {server_id(1): 0.9, server_id(2): 0.2, server_id(3): 0.3, server_id(4): 0.1}
     assessment = assess([server_id(number) for number in (1, 2, 3, 4)], 3, server_set)
-    victim = victim_of(assessment, fills, None)
+    victim = choose_surplus_replica(assessment, fills, None)
     assert victim is not None
     assert victim.name == "c3"
     apart = ServerSet([member(number) for number in (1, 2, 3, 4)])
     assessment = assess([server_id(number) for number in (1, 2, 3, 4)], 3, apart)
-    assert [getattr(victim_of(assessment, fills, wanted), "name", "") for wanted in (None, server_id(2))] == [
+    assert [
+        getattr(choose_surplus_replica(assessment, fills, wanted), "name", "") for wanted in (None, server_id(2))
+    ] == [
         "c1",
         "c2",
     ]
@@ -239,7 +241,7 @@ class ModelCluster:
             servers, goal = self.chunks[number]
             assessment = assess(self.view(number).servers, goal, self.server_set())
             racks = {m.rack for m in assessment.kept}
-            victim = victim_of(assessment, {}, None)
+            victim = choose_surplus_replica(assessment, {}, None)
             assert victim is not None
             servers.remove(victim.server_id[0])
             kept = assess(self.view(number).servers, goal, self.server_set()).kept

@@ -27,30 +27,30 @@ from dfs.net.messages import (
     RegisterServerReply,
 )
 from dfs.net.parts import DeleteReplica, DiskReport, NewChunk, NewExtent
-from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
+from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
     asyncio.run(test)
 
 
-async def started(servers: int = 3, **settings: Any) -> tuple[MasterTrio, list[PretendServer]]:
+async def started(servers: int = 3, **settings: Any) -> tuple[MasterTrio, list[FakeChunkServer]]:
     trio = await MasterTrio(**settings).start()
-    found = [PretendServer(trio, number) for number in range(1, servers + 1)]
+    found = [FakeChunkServer(trio, number) for number in range(1, servers + 1)]
     for server in found:
         await server.join()
         await settle(trio, server)
     return trio, found
 
 
-async def settle(trio: MasterTrio, server: PretendServer, beats: int = 2) -> None:
+async def settle(trio: MasterTrio, server: FakeChunkServer, beats: int = 2) -> None:
     """Have the leader compare the last report, and send the heartbeats that it then waits for."""
     await trio.leader.reports.compare_next()
     for _ in range(beats):
         await server.beat()
 
 
-async def stored(trio: MasterTrio, servers: list[PretendServer], path: str, size: int = 1000) -> list[ChunkHandle]:
+async def stored(trio: MasterTrio, servers: list[FakeChunkServer], path: str, size: int = 1000) -> list[ChunkHandle]:
     """Store a file and add its replicas to the fake servers."""
     handles = await trio.store(path, size)
     for handle in handles:
@@ -95,7 +95,7 @@ def test_a_server_is_put_into_the_registry_once_and_again_only_when_it_changed()
 def test_a_heartbeat_of_an_unknown_server_asks_it_to_register() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
-        server = PretendServer(trio, 1)
+        server = FakeChunkServer(trio, 1)
         assert await server.beat() == HeartbeatReply(True, must_report=False, clock_ms=trio.clock.wall_ms())
         await server.register()
         assert await server.beat() == settled(trio, must_report=True)
@@ -145,7 +145,7 @@ def test_restart_at_the_same_address_is_accepted_immediately_and_reports() -> No
 def test_copied_data_directory_is_rejected_while_the_original_is_alive() -> None:
     async def test() -> None:
         trio, (server,) = await started(1)
-        duplicate = PretendServer(trio, 1)
+        duplicate = FakeChunkServer(trio, 1)
         duplicate.incarnation, duplicate.address = b"twin", "10.0.9.9:7500"
         trio.clock.advance(1.5)
         with pytest.raises(InvalidArgument, match=r"live server at 10\.0\.1\.1:7500.*copied"):
@@ -166,7 +166,7 @@ def test_copied_data_directory_is_rejected_while_the_original_is_alive() -> None
 def test_copy_that_reaches_a_new_leader_first_does_not_displace_the_original() -> None:
     async def test() -> None:
         trio, (server,) = await started(1)
-        duplicate = PretendServer(trio, 1)
+        duplicate = FakeChunkServer(trio, 1)
         duplicate.incarnation, duplicate.address = b"twin", "10.0.9.9:7500"
         trio.group.elect("m2")
         refusal, nothing = await asyncio.gather(duplicate.register(), server.register(), return_exceptions=True)
@@ -339,7 +339,7 @@ def garbage_task(trio: MasterTrio) -> GarbageTask:
     return GarbageTask(trio.config, service.state, service.view, service.reports, trio.clock)
 
 
-async def rest(trio: MasterTrio, servers: list[PretendServer], seconds: int) -> None:
+async def rest(trio: MasterTrio, servers: list[FakeChunkServer], seconds: int) -> None:
     """Let time pass with heartbeats."""
     for _ in range(seconds):
         trio.clock.advance(1)
@@ -445,7 +445,7 @@ def test_a_reply_carries_a_bounded_number_of_orders(monkeypatch: pytest.MonkeyPa
     run(test())
 
 
-async def commit(trio: MasterTrio, server: PretendServer, handle: ChunkHandle) -> None:
+async def commit(trio: MasterTrio, server: FakeChunkServer, handle: ChunkHandle) -> None:
     """Commit a chunk of 1000 bytes that `server` holds."""
     chunk = NewChunk(handle, 1000, 7, (server.server_id,))
     await trio.ask(CommitFile(trio.call(), f"/{handle.hex()}", (chunk,), (NewExtent(0, 0, 1000),), 1))
@@ -635,7 +635,7 @@ def test_a_report_that_stalls_is_asked_for_again() -> None:
 def test_reports_from_unregistered_servers_are_rejected() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
-        server = PretendServer(trio, 1)
+        server = FakeChunkServer(trio, 1)
         error = await trio.refused(server.pages()[0])
         assert isinstance(error, InvalidArgument)
         assert "not registered" in error.message

@@ -67,20 +67,20 @@ from dfs.net.messages import (
     encode,
 )
 from dfs.net.parts import CallId, NewChunk, NewExtent
-from tests.support.in_process.masters import MIB, MasterTrio, PretendServer
+from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
     asyncio.run(test)
 
 
-async def started(servers: int = 4, **settings: Any) -> tuple[MasterTrio, list[PretendServer]]:
+async def started(servers: int = 4, **settings: Any) -> tuple[MasterTrio, list[FakeChunkServer]]:
     trio = await MasterTrio(**settings).start()
     return trio, [await joined(trio, number) for number in range(1, servers + 1)]
 
 
-async def joined(trio: MasterTrio, number: int, **facts: Any) -> PretendServer:
-    server = PretendServer(trio, number, **facts)
+async def joined(trio: MasterTrio, number: int, **facts: Any) -> FakeChunkServer:
+    server = FakeChunkServer(trio, number, **facts)
     await server.join()
     return server
 
@@ -474,7 +474,7 @@ def test_single_server_cluster_needs_one_replica_even_after_disk_replacement() -
     async def test() -> None:
         trio, (server,) = await started(1, replicas_min=0)
         assert len((await trio.expect(AllocateReply, Allocate(1))).chunks[0].chain) == 1
-        newer = PretendServer(trio, 2)
+        newer = FakeChunkServer(trio, 2)
         newer.address = server.address
         await newer.join()
         assert len(trio.leader.state.servers()) == 2
@@ -574,7 +574,7 @@ def test_server_with_replaced_disks_is_listed_once() -> None:
     async def test() -> None:
         trio, servers = await started(3)
         await trio.store("/f", 1000)
-        wiped = PretendServer(trio, 9)
+        wiped = FakeChunkServer(trio, 9)
         wiped.name, wiped.address = servers[0].name, servers[0].address
         await wiped.join()
         reply = await trio.expect(GetClusterStatusReply, GetClusterStatus())
@@ -625,7 +625,7 @@ def test_older_client_never_gets_a_concurrently_committed_inline_chunk() -> None
         trio.logs["m1"].release()
         assert isinstance(await coming, StatReply)
         assert isinstance(await asked, NotEnoughServers), "the chunk must move to a chunk server, and there is none"
-        way = trio.leader.short_ways[Locate.type_code]
+        way = trio.leader.fast_paths[Locate.type_code]
         assert not way(encode(Locate("/f")), 1.0, lambda _: None)
 
     run(test())

@@ -24,7 +24,7 @@ from dfs.master.tasks import (
 )
 from dfs.net.messages import Delete, LockFile, MakeDirectory, Touch
 from dfs.net.parts import LOCK_END, FileLock
-from tests.support.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
@@ -35,9 +35,9 @@ def events(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.name == "dfs.master.tasks"]
 
 
-async def started(servers: int = 3, **settings: Any) -> tuple[MasterTrio, list[PretendServer]]:
+async def started(servers: int = 3, **settings: Any) -> tuple[MasterTrio, list[FakeChunkServer]]:
     trio = await MasterTrio(**settings).start()
-    found = [PretendServer(trio, number) for number in range(1, servers + 1)]
+    found = [FakeChunkServer(trio, number) for number in range(1, servers + 1)]
     for server in found:
         await server.join()
     return trio, found

@@ -17,7 +17,7 @@ from dfs.master.tasks import BackgroundTask, all_tasks
 from dfs.master.writers import WritersTask
 from dfs.net.messages import Allocate, AllocateReply, Delete, MakeDirectory
 from dfs.net.parts import CallId
-from tests.support.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 AHEAD_S = 400 * 86400.0
 STEP_S = 10.0
@@ -32,7 +32,7 @@ class Scene:
 
     def __init__(self, **settings: Any) -> None:
         self.trio = MasterTrio(**settings)
-        self.server = PretendServer(self.trio, 1)
+        self.server = FakeChunkServer(self.trio, 1)
         self.background_tasks: list[BackgroundTask] = []
 
     async def start(self) -> Scene:

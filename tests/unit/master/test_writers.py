@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from dfs.errors import Conflict, Overloaded
 from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, new_mark, new_writers_handle
+from dfs.ids import ChunkHandle, new_nonzero_id, new_writers_handle
 from dfs.master import writers
 from dfs.master.chunk_locator import KEEP_WITHIN_S
 from dfs.master.chunk_report import ORPHANS_MAX
@@ -22,7 +22,7 @@ from dfs.master.state.sessions import WriterTable
 from dfs.master.writers import WritersTask
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, CommitFile, Done, KeepWrites
 from dfs.net.parts import NewChunk, NewExtent
-from tests.support.in_process.masters import MasterTrio, PretendServer
+from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 INTERVAL_S = WritersTask.interval_s
 
@@ -36,7 +36,7 @@ class Scene:
 
     def __init__(self) -> None:
         self.trio = MasterTrio()
-        self.server = PretendServer(self.trio, 1)
+        self.server = FakeChunkServer(self.trio, 1)
         self._tasks: dict[str, WritersTask] = {}
         self._ordered: set[ChunkHandle] = set()
 
@@ -236,7 +236,7 @@ def test_many_abandoned_chunks_are_deleted_but_foreign_ones_are_kept() -> None:
     async def test() -> None:
         scene = await Scene().start()
         state, mine = scene.trio.leader.state, []
-        now_ms, writer, other_life = scene.trio.clock.wall_ms(), new_mark(), state.life ^ 1
+        now_ms, writer, other_life = scene.trio.clock.wall_ms(), new_nonzero_id(), state.life ^ 1
         for number in range(2 * ORPHANS_MAX):
             mine.append(new_writers_handle(now_ms, writer, state.life, number))
             scene.server.put(mine[-1], 1000, 7)

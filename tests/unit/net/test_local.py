@@ -23,7 +23,7 @@ from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, soon
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[LoopbackChunkServer]:
     with closing(LoopbackChunkServer(tmp_path / "server")) as running:
-        running.open_door()
+        running.open_local_socket()
         yield running
 
 

@@ -41,7 +41,7 @@ Ask = Callable[[Resolver, float], ResolvedAddresses]
 
 
 def in_loop(names: Resolver, wait_s: float) -> ResolvedAddresses:
-    return asyncio.run(names.places_soon("node1", wait_s))
+    return asyncio.run(names.resolve_async("node1", wait_s))
 
 
 def in_thread(names: Resolver, wait_s: float) -> ResolvedAddresses:

@@ -11,7 +11,7 @@ import pytest
 from dfs.errors import DfsError, NotFound, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL
 from dfs.raft.journal import Journal
-from dfs.raft.offline import LogEnd, read_folder
+from dfs.raft.offline import LogEnd, read_data_dir
 from dfs.raft.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
 from dfs.raft.replicated_log import encode_commands
 from tests.support.raft.group import CommandList
@@ -116,11 +116,11 @@ def test_stopped_masters_directory_is_read_completely_and_unchanged(directory: P
     node.close()
     before = {path: path.read_bytes() for path in data_dir.rglob("*") if path.is_file()}
     machine = CommandList()
-    assert read_folder(data_dir, machine) == LogEnd(1, 9)
+    assert read_data_dir(data_dir, machine) == LogEnd(1, 9)
     assert machine.commands == [b"x"] * 8, "entries not known to be committed may have been acknowledged"
     assert {path: path.read_bytes() for path in data_dir.rglob("*") if path.is_file()} == before
     with pytest.raises(NotFound, match="not the data directory of a master"):
-        read_folder(directory, machine)
+        read_data_dir(directory, machine)
 
 
 def test_directory_with_a_gap_in_the_log_is_rejected(directory: Path) -> None:
@@ -129,4 +129,4 @@ def test_directory_with_a_gap_in_the_log_is_rejected(directory: Path) -> None:
     journal.append(encode_commands([b"x"]), 7, 0)
     journal.close()
     with pytest.raises(StorageCorrupt, match="is missing entries 1 to 6"):
-        read_folder(directory, CommandList())
+        read_data_dir(directory, CommandList())

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from dfs.errors import StorageCorrupt
 from dfs.raft.checkpoint import (
     PIECE_SIZE,
-    CheckpointFolder,
+    CheckpointDirectory,
     CheckpointHead,
     CheckpointReceiver,
     CheckpointSender,
@@ -35,9 +35,9 @@ def head_at(index: int) -> CheckpointHead:
 
 
 @pytest.fixture
-def directory() -> Iterator[CheckpointFolder]:
+def directory() -> Iterator[CheckpointDirectory]:
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
-        yield CheckpointFolder(Path(name) / "checkpoints", fsync=False)
+        yield CheckpointDirectory(Path(name) / "checkpoints", fsync=False)
 
 
 def finish(writer: CheckpointWriter) -> bool:
@@ -48,14 +48,14 @@ def finish(writer: CheckpointWriter) -> bool:
     return result
 
 
-def store(directory: CheckpointFolder, index: int, pieces: list[bytes] = PIECES) -> Path:
+def store(directory: CheckpointDirectory, index: int, pieces: list[bytes] = PIECES) -> Path:
     draft = directory.root / "draft"
     write_checkpoint(draft, head_at(index), pieces, fsync=True)
     directory.publish(draft, index)
     return directory.path(index)
 
 
-def test_a_checkpoint_is_read_back_as_written(directory: CheckpointFolder) -> None:
+def test_a_checkpoint_is_read_back_as_written(directory: CheckpointDirectory) -> None:
     path = store(directory, 42)
     assert verify_checkpoint(path) == head_at(42)
     assert list(read_pieces(path)) == PIECES
@@ -86,7 +86,7 @@ def test_torn_checkpoint_is_refused(where: float) -> None:
             verify_checkpoint(path)
 
 
-def test_swapped_frames_are_rejected_despite_valid_checksums(directory: CheckpointFolder) -> None:
+def test_swapped_frames_are_rejected_despite_valid_checksums(directory: CheckpointDirectory) -> None:
     path = store(directory, 9, [b"aaaa", b"bbbb"])
     other = store(directory, 10, [b"bbbb", b"aaaa"])
     mixed = other.read_bytes()[:-32] + path.read_bytes()[-32:]
@@ -95,17 +95,17 @@ def test_swapped_frames_are_rejected_despite_valid_checksums(directory: Checkpoi
         verify_checkpoint(other)
 
 
-def test_two_newest_checkpoints_are_kept(directory: CheckpointFolder) -> None:
+def test_two_newest_checkpoints_are_kept(directory: CheckpointDirectory) -> None:
     for index in (10, 20, 30):
         store(directory, index)
     assert directory.indexes() == [20, 30]
     assert directory.newest() == directory.path(30)
 
 
-def test_temporary_files_are_removed_at_startup(directory: CheckpointFolder) -> None:
+def test_temporary_files_are_removed_at_startup(directory: CheckpointDirectory) -> None:
     draft = directory.root / "checkpoint-00000000000000000005.tmp"
     draft.write_bytes(b"half")
-    assert CheckpointFolder(directory.root, fsync=False).newest() is None
+    assert CheckpointDirectory(directory.root, fsync=False).newest() is None
     assert not draft.exists()
 
 
@@ -118,7 +118,7 @@ def is_running(pid: int) -> bool:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_orphaned_child_does_not_publish_its_checkpoint(directory: CheckpointFolder, tmp_path: Path) -> None:
+def test_orphaned_child_does_not_publish_its_checkpoint(directory: CheckpointDirectory, tmp_path: Path) -> None:
     """The master dies during the child's fsync, so a restarted master may be writing the same temporary file."""
     reported = tmp_path / "child"
 
@@ -148,7 +148,7 @@ def test_orphaned_child_does_not_publish_its_checkpoint(directory: CheckpointFol
     assert directory.indexes() == []
 
 
-def test_the_child_writes_the_state_as_of_the_fork(directory: CheckpointFolder) -> None:
+def test_the_child_writes_the_state_as_of_the_fork(directory: CheckpointDirectory) -> None:
     state = [b"before"]
     writer = CheckpointWriter(directory)
     writer.start(head_at(5), lambda: iter(state))
@@ -158,7 +158,7 @@ def test_the_child_writes_the_state_as_of_the_fork(directory: CheckpointFolder) 
     assert writer.poll() is None
 
 
-def test_a_failing_dump_leaves_the_previous_checkpoint(directory: CheckpointFolder) -> None:
+def test_a_failing_dump_leaves_the_previous_checkpoint(directory: CheckpointDirectory) -> None:
     store(directory, 4)
 
     def dump() -> Iterator[bytes]:
@@ -171,7 +171,7 @@ def test_a_failing_dump_leaves_the_previous_checkpoint(directory: CheckpointFold
     assert directory.indexes() == [4]
 
 
-def test_stopped_child_publishes_nothing(directory: CheckpointFolder) -> None:
+def test_stopped_child_publishes_nothing(directory: CheckpointDirectory) -> None:
     def dump() -> Iterator[bytes]:
         yield b"some"
         signal.pause()
@@ -184,7 +184,7 @@ def test_stopped_child_publishes_nothing(directory: CheckpointFolder) -> None:
     assert list(directory.root.iterdir()) == []
 
 
-def test_child_holds_no_inherited_socket(directory: CheckpointFolder) -> None:
+def test_child_holds_no_inherited_socket(directory: CheckpointDirectory) -> None:
     with socket.create_server(("127.0.0.1", 0)):
         writer = CheckpointWriter(directory)
         writer.start(head_at(8), _sockets)
@@ -202,9 +202,9 @@ def _sockets() -> Iterator[bytes]:
     yield b"%d" % count
 
 
-def test_checkpoint_is_sent_in_bounded_pieces(directory: CheckpointFolder) -> None:
+def test_checkpoint_is_sent_in_bounded_pieces(directory: CheckpointDirectory) -> None:
     path = store(directory, 70, [os.urandom(PIECE_SIZE) for _ in range(3)])
-    other = CheckpointFolder(directory.root.with_name("other"), fsync=True)
+    other = CheckpointDirectory(directory.root.with_name("other"), fsync=True)
     sender, receiver = CheckpointSender(path, 70), CheckpointReceiver(other)
     draft, count = None, 0
     while draft is None:
@@ -217,9 +217,9 @@ def test_checkpoint_is_sent_in_bounded_pieces(directory: CheckpointFolder) -> No
     assert draft.read_bytes() == path.read_bytes()
 
 
-def test_a_transfer_with_a_lost_piece_never_completes(directory: CheckpointFolder) -> None:
+def test_a_transfer_with_a_lost_piece_never_completes(directory: CheckpointDirectory) -> None:
     path = store(directory, 70, [os.urandom(PIECE_SIZE) for _ in range(3)])
-    receiver = CheckpointReceiver(CheckpointFolder(directory.root.with_name("other"), fsync=False))
+    receiver = CheckpointReceiver(CheckpointDirectory(directory.root.with_name("other"), fsync=False))
     sender = CheckpointSender(path, 70)
     pieces = [sender.next_piece() for _ in range(4)]
     sender.close()

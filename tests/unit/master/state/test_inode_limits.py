@@ -190,7 +190,7 @@ def test_directories_of_many_links_are_unshared_over_several_commands(way, monke
     if way == "write":
         assert master.apply(m.Truncate(CallId(b"o" * 16, 1, 1), "/backups/0/f", 1)).code == Overloaded.code
     else:
-        master.apply(ExpireLocks(m.HOLDER_SILENCE_MS, 60_000, 1))
+        master.apply(ExpireLocks(m.HOLDER_LEASE_MS, 60_000, 1))
     assert len(clones) <= 6
     master.reloads = True
     master.do(m.Truncate, "/backups/0/f", 1)

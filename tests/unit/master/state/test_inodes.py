@@ -398,7 +398,7 @@ class Model:
                 self.opened[master.stat(path).inode] = node
             case "time" if is_indexed:
                 master.keep_open(*self.opened)
-                master.apply(ExpireLocks(m.HOLDER_SILENCE_MS, 40_000, 1))
+                master.apply(ExpireLocks(m.HOLDER_LEASE_MS, 40_000, 1))
                 master.keep_open(*self.opened)
                 for inode, file in self.opened.items():
                     file.size += 1

@@ -156,10 +156,10 @@ def _about_inodes(calls: Iterator[CallId]) -> Iterator[m.Message]:
     yield m.RestoreSnapshot(next(calls), "/linked", "s")
     yield m.Delete(next(calls), "/linked/inside", recursive=True)
     yield m.Undelete(next(calls), "/linked/inside")
-    yield commands.ExpireLocks(m.HOLDER_SILENCE_MS, 40_000, 1)
+    yield commands.ExpireLocks(m.HOLDER_LEASE_MS, 40_000, 1)
     yield commands.PinInodes(tuple(range(2, 200)))
     for _ in range(2):
-        yield commands.ExpireLocks(m.HOLDER_SILENCE_MS, 40_000, 1)
+        yield commands.ExpireLocks(m.HOLDER_LEASE_MS, 40_000, 1)
 
 
 def _mixed_history(seed: int, level: int) -> Iterator[tuple[int, m.Message]]:

@@ -229,7 +229,7 @@ def test_only_idle_appenders_expire(master: Master) -> None:
     master.now_ms += DAY_MS // 2
     master.apply(ForgetAppenders(DAY_MS, 10))
     assert master.state.tails.seeds(inode) == (AppenderState(B, 1, ()),)
-    assert not master.state.tails.has_silent(DAY_MS, master.state.clock_ms)
+    assert not master.state.tails.has_idle_appenders(DAY_MS, master.state.clock_ms)
 
 
 def test_tail_and_appender_limits_are_enforced(master: Master, monkeypatch: pytest.MonkeyPatch) -> None:
