@@ -1,1 +1,1 @@
-"""The cluster as a folder: a server of the kernel's `/dev/fuse` protocol over `DfsClient`."""
+"""The FUSE file system: a daemon that serves the kernel's `/dev/fuse` protocol with `DfsClient`."""

@@ -1,7 +1,7 @@
-"""The appenders of files that many small records are added to, kept for a while after their last use.
+"""A cache of record appenders for files that receive many small appends.
 
-A file that is appended to now and then gets an extent each time. Where these become many, as in a log, records go to
-its open tail instead (docs/internals/record-append.md), which costs the masters nothing.
+Each ordinary append adds an extent. Once a file has many small ones, as a log does, further appends go to its open tail
+(docs/internals/record-append.md), which needs no request to the masters.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from dfs.log import get_logger
 from dfs.mount.client import MountClient
 from dfs.net.parts import FileStatus
 
-EXTENTS_MIN: Final = 16  # of a file, all small, from which on its records go to a tail
-EXTENT_SIZE_MAX: Final = 64 * 1024  # bytes of an extent on average, and of one record
+EXTENTS_MIN: Final = 16  # a file with this many small extents is treated as a log
+EXTENT_SIZE_MAX: Final = 64 * 1024  # the limit for the average extent of a log, and for one record
 APPENDERS_MAX: Final = 64
 IDLE_S: Final = 10.0
 
@@ -28,40 +28,40 @@ log = get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Kept:
+class _Cached:
     appender: Appender
     used_s: float = 0.0
     user_count: int = 0
 
 
 class Appenders:
-    """Thread-safe."""
+    """Keeps each appender open until it has been idle for `IDLE_S`. Thread-safe."""
 
     def __init__(self, client: MountClient) -> None:
         self._client = client
         self._lock = threading.Lock()
-        self._kept: OrderedDict[tuple[int, str], _Kept] = OrderedDict()  # by inode and path, the last used one last
+        self._kept: OrderedDict[tuple[int, str], _Cached] = OrderedDict()  # by inode and path, in LRU order
 
     @staticmethod
-    def is_for(status: FileStatus, size: int) -> bool:
-        """Return whether a record of so many bytes is to go to the tail of a file."""
+    def is_log_append(status: FileStatus, size: int) -> bool:
+        """Return whether an append of `size` bytes should go to the file's open tail."""
         is_log = status.extent_count >= EXTENTS_MIN and status.size < status.extent_count * EXTENT_SIZE_MAX
         return is_log and size <= EXTENT_SIZE_MAX
 
-    def append(self, inode: int, path: str, data: bytes, note: Callable[[bytes, int], None]) -> int:
-        """Append one record, exactly once; return its offset. `note` is told before under which name and number.
+    def append(self, inode: int, path: str, data: bytes, before_send: Callable[[bytes, int], None]) -> int:
+        """Append one record exactly once, and return its offset. The caller serializes the records of a file.
 
-        One record of a file is appended at a time.
+        `before_send` is called first, with the appender's identity and the record's sequence number.
         """
         key = inode, path
         with self._lock:
             kept = self._kept.get(key)
             if kept is None:
-                kept = self._kept[key] = _Kept(self._client.appender_to(path, inode))
+                kept = self._kept[key] = _Cached(self._client.appender_to(path, inode))
             kept.user_count += 1
             self._kept.move_to_end(key)
         try:
-            note(kept.appender.identity, kept.appender.last_sequence + 1)
+            before_send(kept.appender.identity, kept.appender.last_sequence + 1)
             return kept.appender.append(data).result()
         except BaseException:
             with self._lock:
@@ -75,13 +75,13 @@ class Appenders:
                 kept.used_s = time.monotonic()
 
     def append_again(self, inode: int, path: str, data: bytes, identity: bytes, number: int) -> int | None:
-        """Append one record that may be there, under the name and number that were noted; return its offset, None when
-        it was there."""
+        """Repeat the append of a record with this identity and sequence number. Return its offset, or None if the
+        earlier attempt succeeded."""
         with self._client.appender_to(path, inode, identity) as appender:
             return None if appender.last_sequence >= number else appender.append(data).result()
 
     def close_idle(self, idle_s: float = IDLE_S) -> None:
-        """Close those that were not used for so long, and the oldest of too many."""
+        """Close the appenders that have been idle for `idle_s`, and the oldest ones beyond `APPENDERS_MAX`."""
         now_s, closing = time.monotonic(), []
         with self._lock:
             for key, kept in tuple(self._kept.items()):
@@ -91,5 +91,5 @@ class Appenders:
         for appender in closing:
             try:
                 appender.close()
-            except DfsError as error:  # all its records have their outcome already
+            except DfsError as error:  # all its records are already acknowledged
                 log.info("mount_appender_not_closed", path=appender.path, reason=error.message)

@@ -1,4 +1,4 @@
-"""Requests that change attributes or are about extended ones."""
+"""Handlers for SETATTR and for extended attributes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _TIMES: Final = k.SET_MTIME | k.SET_MTIME_NOW
 
 
 class AttributeRequests:
-    """Thread-safe. Each handler returns the body of its answer, or raises."""
+    """Thread-safe. Each handler returns the body of its reply, or raises."""
 
     def __init__(self, nodes: Nodes, names: Names, files: OpenFiles, contents: Mapping[Node, Content]) -> None:
         self._contents = contents
@@ -137,12 +137,12 @@ class AttributeRequests:
 
 
 def _is_hidden(name: str) -> bool:
-    """Whether an extended attribute is one of the system that programs cannot use here."""
+    """Return whether an extended attribute is in the system namespace and not accessible through the mount."""
     return name.startswith(SYSTEM_XATTRS) and name not in _ACLS
 
 
 def _sized(value: bytes, size: int) -> tuple[bytes, ...]:
-    """Return a value that fits into `size` bytes, or how large it is when that is asked for (0)."""
+    """Return the reply for a buffer of `size` bytes: the value, or its length if `size` is 0."""
     if not size:
         return (k.written(len(value)),)
     if len(value) > size:

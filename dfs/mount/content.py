@@ -45,7 +45,7 @@ from dfs.client.open_file import DfsFile, bytes_at_hand
 from dfs.errors import Conflict, DfsError, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.appenders import Appenders
-from dfs.mount.client import MountClient, status_of
+from dfs.mount.client import CONFLICTS_MAX, MountClient, status_of
 from dfs.mount.dirty_ranges import DirtyRanges, Range
 from dfs.mount.handover.state import FileState, HandoverState, Orphan, RecoveredFile
 from dfs.mount.nodes import ANSWER_AGE_MAX_S, Node, Nodes
@@ -314,14 +314,15 @@ class Content:
     ) -> None:
         for start, length in wanted:
             part = view[start - offset : start - offset + length]
-            try:
-                if is_direct and length < BLOCK_SIZE:
-                    got = self._read_block(reader, start, part)
-                else:
-                    got = reader.readinto_at(start, part)
-            except Conflict:  # the reader had to locate a chunk again, and its version has been replaced
-                reader = self._open()
-                got = reader.readinto_at(start, part)
+            is_small = is_direct and length < BLOCK_SIZE
+            for attempt in range(1, CONFLICTS_MAX + 1):
+                try:
+                    got = self._read_block(reader, start, part) if is_small else reader.readinto_at(start, part)
+                    break
+                except Conflict:  # the reader had to locate a chunk again, and its version has been replaced
+                    if attempt == CONFLICTS_MAX:
+                        raise
+                    reader = self._open()
             part[got:] = bytes(length - got)  # another client has truncated the file
 
     def _read_block(self, reader: DfsFile, start: int, part: memoryview) -> int:
@@ -613,7 +614,7 @@ class Content:
 
     def _append_once(self, data: bytes) -> None:
         asked_s = time.monotonic()
-        is_record = self._record is not None or self._appenders.is_for(self._base, len(data))
+        is_record = self._record is not None or self._appenders.is_log_append(self._base, len(data))
         try:
             if is_record:
                 status = self._append_record(data)

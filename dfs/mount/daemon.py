@@ -38,9 +38,9 @@ from dfs.mount.client import MountClient
 from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, detach, mount, mounts, set_readahead
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.handover.state import HandoverState
-from dfs.mount.holder import RESTART_SIGNAL, TRIAL, Held, Supervisor, new_held, python
 from dfs.mount.options import MountOptions
 from dfs.mount.server import Server, begin, notify
+from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL, Held, Supervisor, new_held, python
 from dfs.net.auth import ClusterKey
 from dfs.system.signals import handled
 
@@ -211,7 +211,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             features = begin(fd, locks) if held.is_first else k.WANTED  # a successor has them in the handover state
             can_resend = k.Feature.HAS_RESEND in features if held.is_first else held.can_resend
             memory_size, notifying = options.memory_size, partial(notify, fd)
-            content = Filesystem(
+            filesystem = Filesystem(
                 client,
                 task.path,
                 memory_size=memory_size,
@@ -220,7 +220,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
                 handover=handover,
                 features=features,
             )
-            server = Server(fd, content, restart=restart if can_resend else None)
+            server = Server(fd, filesystem, restart=restart if can_resend else None)
             gc.freeze()
             gc.enable()
             if held.is_first:

@@ -1,7 +1,7 @@
-"""What programs wrote into one file and the masters do not know yet, as changes of its older content. Pure.
+"""The uncommitted writes and truncations of one file, as a layer over its base content. No I/O.
 
-Bytes that nobody wrote come from the older content as far as that is kept; behind it they are zeros. So a file may grow
-by being cut to a longer size, or by a write behind its end.
+An unwritten byte comes from the base content if it lies below `kept`, and is zero otherwise. Zeros result from
+extending the file by a truncation or by a write past its end.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Final, NamedTuple
 
 from dfs.checksum import Buffer
 
-BETWEEN_SIZE_MAX: Final = 64 * 1024  # bytes between written ones that are read and stored again, to save a call,
-TOGETHER_SIZE_MAX: Final = 4 * 1024 * 1024  # and bytes that are then stored at once
+MERGE_GAP_SIZE_MAX: Final = 64 * 1024  # the largest gap between writes that is read and rewritten to save a call
+MERGED_SIZE_MAX: Final = 4 * 1024 * 1024  # the largest region that results from such merging
 Range = tuple[int, int]  # offset and length
 
 
 class Part(NamedTuple):
-    """Bytes [`offset`, +`length`) of a file: written ones, or with `data` None older ones, or zeros (`is_zero`)."""
+    """A byte range of a file: written `data`, zeros (`is_zero`), or otherwise base content."""
 
     offset: int
     length: int
@@ -29,7 +29,7 @@ class Part(NamedTuple):
 
 
 class Region(NamedTuple):
-    """Bytes that follow each other and are to be stored in the place of what is there."""
+    """Contiguous parts that replace a range of the file."""
 
     offset: int
     parts: list[Part]
@@ -40,7 +40,7 @@ class Region(NamedTuple):
         return last.offset + last.length - self.offset
 
     def written(self) -> Iterator[Region]:
-        """Yield what it is without its zeros."""
+        """Yield the subregions that remain without the implicit zeros."""
         for is_zero, parts in groupby(self.parts, key=lambda part: part.is_zero):
             if not is_zero:
                 found = list(parts)
@@ -48,14 +48,14 @@ class Region(NamedTuple):
 
 
 def group_nearby(regions: Iterable[Region]) -> Iterator[list[Region]]:
-    """Yield regions in order, together those that one call may store with the bytes that lie between them."""
+    """Group ordered regions so that each group can be stored by one call, together with the gaps in it."""
     found: list[Region] = []
     for region in regions:
         is_apart = any(part.data is None for part in region.parts)  # zeros that may be stored as a hole
         if found:
             end = found[-1].offset + found[-1].length
-            is_far = region.offset - end > BETWEEN_SIZE_MAX
-            if is_apart or is_far or region.offset + region.length - found[0].offset > TOGETHER_SIZE_MAX:
+            is_far = region.offset - end > MERGE_GAP_SIZE_MAX
+            if is_apart or is_far or region.offset + region.length - found[0].offset > MERGED_SIZE_MAX:
                 yield found
                 found = []
         found.append(region)
@@ -67,13 +67,13 @@ def group_nearby(regions: Iterable[Region]) -> Iterator[list[Region]]:
 
 
 class DirtyRanges:
-    """Changes of a file of `size` bytes. The caller locks; parts that were given are valid until the next change."""
+    """Changes to a file of `size` bytes. Not thread-safe. Returned parts are valid until the next change."""
 
     def __init__(self, size: int) -> None:
-        self._older_size = size
-        self.kept = size  # so many bytes from the start are those of the older content, where nothing was written
+        self._base_size = size
+        self.kept = size  # the length of the prefix in which the base content is still visible
         self.size = size
-        self.min_size = math.inf  # the least size to which the file was cut
+        self.min_size = math.inf  # the smallest size to which the file was truncated
         self.written = 0  # bytes held in memory
         self.is_dirty = False
         self._starts: list[int] = []  # of the runs, which are in order and do not overlap
@@ -82,16 +82,16 @@ class DirtyRanges:
     # --- changing -----------------------------------------------------------------------------------------
 
     def write(self, offset: int, data: Buffer) -> None:
-        """Put bytes over what is at `offset`; the file grows when they reach over its end."""
+        """Write bytes at `offset`, extending the file if necessary."""
         if not data:
             return
         end, self.is_dirty = offset + len(data), True
         self.size = max(self.size, end)
         index = bisect_right(self._starts, offset) - 1
-        if index >= 0 and offset <= self._starts[index] + len(self._runs[index]):  # it overlaps a run, or goes on there
+        if index >= 0 and offset <= self._starts[index] + len(self._runs[index]):  # it overlaps or continues a run
             start, run = self._starts[index], self._runs[index]
             inner, before = offset - start, len(run)
-            with memoryview(run) as over:  # to give `run` a slice would make a copy of the bytes first
+            with memoryview(run) as over:  # slice assignment to a bytearray would copy the data first
                 over[inner : inner + len(data)] = data[: before - inner]
             run += data[before - inner :]
             self.written += len(run) - before
@@ -100,10 +100,10 @@ class DirtyRanges:
             self._starts.insert(index, offset)
             self._runs.insert(index, bytearray(data))
             self.written += len(data)
-        self._cut_covered(index + 1, end)
+        self._drop_overwritten(index + 1, end)
 
-    def _cut_covered(self, first: int, end: int) -> None:
-        """Take away what runs from number `first` on hold before `end`: it was written over."""
+    def _drop_overwritten(self, first: int, end: int) -> None:
+        """Remove the overwritten bytes below `end` from the runs from index `first` on."""
         last = first
         while last < len(self._starts) and self._starts[last] + len(self._runs[last]) <= end:
             self.written -= len(self._runs[last])
@@ -116,7 +116,7 @@ class DirtyRanges:
             self.written -= covered
 
     def truncate(self, size: int) -> None:
-        """Cut the file to a size, or make it longer with zeros."""
+        """Shorten the file, or extend it with zeros."""
         if size == self.size:
             return
         self.is_dirty = True
@@ -131,44 +131,44 @@ class DirtyRanges:
             self.written -= surplus
 
     def add(self, newer: DirtyRanges) -> None:
-        """Take over changes that were made upon these."""
-        self._runs = [bytearray(run) for run in self._runs]  # views of the old ones may be in use, which forbids growth
+        """Merge a layer that was made on top of this one."""
+        self._runs = [bytearray(run) for run in self._runs]  # a bytearray with exported views cannot be resized
         self.truncate(min(self.size, newer.kept))
         self.truncate(newer.size)
         for start, run in zip(newer._starts, newer._runs, strict=True):
             self.write(start, run)
         self.is_dirty |= newer.is_dirty
 
-    def rebase(self, older_size: int) -> None:
-        """Let the older content have another size: somebody else has made it longer or shorter."""
-        if self.kept == self._older_size:  # nothing of it was cut here
+    def rebase(self, base_size: int) -> None:
+        """Adapt to a base content whose size another client has changed."""
+        if self.kept == self._base_size:  # no local truncation has shortened it
             end = self._starts[-1] + len(self._runs[-1]) if self._starts else 0
-            self.size = max(older_size, end if self.size == self._older_size else self.size)
-            self.kept = older_size
+            self.size = max(base_size, end if self.size == self._base_size else self.size)
+            self.kept = base_size
         else:
-            self.kept = min(self.kept, older_size)
-        self._older_size = older_size
+            self.kept = min(self.kept, base_size)
+        self._base_size = base_size
 
     # --- looking ------------------------------------------------------------------------------------------
 
     def copy_into(self, view: memoryview, offset: int, wanted: Iterable[Range]) -> list[Range]:
-        """Fill what was written of the `wanted` ranges into `view`, whose first byte stands for `offset` and which
-        holds zeros; return what older content has to bring."""
-        older: list[Range] = []
+        """Copy the written bytes of the `wanted` ranges into `view`, a zeroed buffer that starts at file offset
+        `offset`. Return the ranges that must be read from the base content."""
+        from_base: list[Range] = []
         for start, length in wanted:
             for part in self.parts(start, start + length):
                 if part.data is not None:
                     view[part.offset - offset : part.offset - offset + part.length] = part.data
                 elif not part.is_zero:
-                    older.append((part.offset, part.length))
-        return older
+                    from_base.append((part.offset, part.length))
+        return from_base
 
     def runs(self) -> list[tuple[int, bytearray]]:
-        """Return what was written, in order: where each run begins, and its bytes."""
+        """Return the written runs in order, each with its offset."""
         return list(zip(self._starts, self._runs, strict=True))
 
     def parts(self, start: int, end: int) -> Iterator[Part]:
-        """Yield what the bytes [`start`, `end`) are, in order, up to the file's end."""
+        """Yield the parts of the range [`start`, `end`) in order, up to the end of the file."""
         end, index = min(end, self.size), max(0, bisect_right(self._starts, start) - 1)
         while start < end:
             while index < len(self._starts) and self._starts[index] + len(self._runs[index]) <= start:
@@ -187,7 +187,7 @@ class DirtyRanges:
             start += length
 
     def regions(self) -> Iterator[Region]:
-        """Yield what is to be stored, in order: what was written, and all behind what is kept."""
+        """Yield the regions to store, in order: the written ranges, and everything beyond `kept`."""
         spans = [(start, start + len(run)) for start, run in zip(self._starts, self._runs, strict=True)]
         spans = [span for span in spans if span[0] < self.kept]
         last = max(self.kept, spans[-1][1] if spans else 0)

@@ -1,4 +1,4 @@
-"""Which error number a program sees for an error of the cluster, where the error itself has none, or another one."""
+"""Maps the cluster's errors to errno values. An error that is not listed here supplies its own."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _NUMBERS: Final[tuple[tuple[tuple[type[Exception], ...], int], ...]] = (
 
 
 def error_number(error: BaseException) -> int:
-    """Return the number of an error; EIO for what no program expects."""
+    """Return the errno for an error, or EIO if it has none."""
     if isinstance(error, errors.LimitExceeded) and "links" in error.details:
         return errno.EMLINK
     for kinds, number in _NUMBERS:

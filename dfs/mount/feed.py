@@ -100,8 +100,14 @@ class ChangeFeed:
             if self._nodes.has_dentry(directory, name):  # only if necessary, because this waits for the directory lock
                 yield directory.id, k.invalidate_entry(directory.id, name)
             if name == SNAPSHOTS and (snapshots := directory.children.get(name)) is not None:
-                self._nodes.snapshots_changed(snapshots)
-                yield from self._everything_in(snapshots)
+                yield from self._snapshots_changed(snapshots)
+        root = self._nodes.root
+        if root.is_in_snapshot and (name == SNAPSHOTS or directory_inode == root.inode):
+            yield from self._snapshots_changed(root)
+
+    def _snapshots_changed(self, node: Node) -> Iterator[tuple[int, Notification]]:
+        self._nodes.snapshots_changed(node)
+        return self._everything_in(node)
 
     def _everything_in(self, node: Node) -> Iterator[tuple[int, Notification]]:
         for name in (*tuple(node.children), *(self._nodes.take_absent(node) if node.absent else ())):

@@ -133,7 +133,7 @@ class Filesystem:
         files, handles = [], {}
         for record, note in handover.handles():
             if (node := self._nodes.get(note.node)) is None:
-                handover.records.drop([record.place])
+                handover.records.drop([record.slot])
                 continue
             handles[record.extra] = record.key
             if note.status is None:

@@ -1,7 +1,7 @@
-"""Notices to the kernel that a name may stand for something else by now.
+"""Sends dentry and attribute invalidations to the kernel from background threads.
 
-The kernel takes one only when the requests that are under way in the directory are answered, which may take as long as
-a call to the masters does. So those of a directory wait for each other, and for none of another directory.
+A dentry invalidation blocks until the requests that hold the directory's lock are answered, which can take as long as a
+call to the masters. Each directory therefore has its own queue, and no request handler sends one itself.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from typing import Final
 
 from dfs.log import get_logger
 
-SENDERS_MAX: Final = 8  # directories whose notices are under way; those of more wait
-WAITING_MAX: Final = 10_000  # notices that wait; whoever has another one sends it and waits itself
+SENDERS_MAX: Final = 8  # queues that are served concurrently
+WAITING_MAX: Final = 10_000  # queued notifications; beyond this, the caller sends synchronously
 
 Notification = list[bytes | bytearray | memoryview]
 log = get_logger(__name__)
 
 
 class Invalidator:
-    """Thread-safe."""
+    """Per-directory queues of notifications. Thread-safe."""
 
     def __init__(self, notify: Callable[[Notification], None]) -> None:
         self._notify = notify
         self._lock = threading.Lock()
-        self._waiting: dict[int, dict[bytes, Notification]] = {}  # by the directories that a thread works for
+        self._waiting: dict[int, dict[bytes, Notification]] = {}  # by directory, while its sender runs
         self._count = 0
         self._is_closed = False
         self._senders = ThreadPoolExecutor(SENDERS_MAX, "dfs-mount-notices")
 
-    def send(self, directory: int, notice: Notification) -> None:
-        """Send a notice about a directory soon, and one that waits already only once."""
+    def send(self, directory: int, notification: Notification) -> None:
+        """Queue a notification, unless an identical one is already waiting for this directory."""
         with self._lock:
             if self._is_closed:
                 return
@@ -40,13 +40,13 @@ class Invalidator:
             if is_taken:
                 waiting = self._waiting.setdefault(directory, {})
                 self._count -= len(waiting)
-                waiting[b"".join(notice)] = notice
+                waiting[b"".join(notification)] = notification
                 self._count += len(waiting)
         if not is_taken:
-            self._notify(notice)
+            self._notify(notification)
 
     def _begin(self, directory: int) -> bool:
-        """Let a thread work for a directory; return False when the machine gives none. The lock is held."""
+        """Start the sender of a directory; return False if no thread can be started. The caller holds the lock."""
         try:
             self._senders.submit(self._send_all, directory)
         except RuntimeError:
@@ -54,22 +54,22 @@ class Invalidator:
         return True
 
     def _send_all(self, directory: int) -> None:
-        """The root of the work for one directory."""
+        """Drain the queue of one directory."""
         while True:
             with self._lock:
                 waiting = self._waiting.get(directory)
                 if not waiting:
                     self._waiting.pop(directory, None)
                     return
-                notice = waiting.pop(next(iter(waiting)))
+                notification = waiting.pop(next(iter(waiting)))
                 self._count -= 1
             try:
-                self._notify(notice)
+                self._notify(notification)
             except Exception:
                 log.exception("mount_notice_failed")
 
     def close(self) -> None:
-        """Send no more than what waits: the folder is gone."""
+        """Accept no more notifications. Queued ones are still sent."""
         with self._lock:
             self._is_closed = True
         self._senders.shutdown(wait=False)

@@ -31,7 +31,7 @@ class Owner(NamedTuple):
 
 @dataclass(slots=True)
 class _Handle:
-    owners: dict[Owner, int] = field(default_factory=dict)  # with the place of each one's record
+    owners: dict[Owner, int] = field(default_factory=dict)  # with the slot of each one's record
     flushed_s: float = -math.inf
     is_releasing: bool = False
 
@@ -45,7 +45,7 @@ class LockOwners:
         self._handles: dict[int, _Handle] = {}
         self._by_owner: dict[Owner, set[int]] = {}
         for record, note in handover.lock_owners():
-            self._register(record.key, Owner(note.inode, note.owner, note.is_flock), record.place)
+            self._register(record.key, Owner(note.inode, note.owner, note.is_flock), record.slot)
 
     def add(self, handle: int, owner: Owner) -> None:
         """Register an owner that is about to lock through a handle. Wait while a closed file with the same owner ID is
@@ -58,8 +58,8 @@ class LockOwners:
         if handle not in self._by_owner.get(owner, ()):
             self._register(handle, owner, self._handover.save_lock_owner(handle, LockOwnerNote(*owner)))
 
-    def _register(self, handle: int, owner: Owner, place: int) -> None:
-        self._handles.setdefault(handle, _Handle()).owners[owner] = place
+    def _register(self, handle: int, owner: Owner, slot: int) -> None:
+        self._handles.setdefault(handle, _Handle()).owners[owner] = slot
         self._by_owner.setdefault(owner, set()).add(handle)
 
     def _unregister(self, handle: int, owner: Owner) -> None:

@@ -1,8 +1,8 @@
-"""Locks that programs take on files of a mounted folder, by `flock` or `fcntl`: against programs of all machines.
+"""Handlers for cluster-wide `flock` and `fcntl` locks.
 
-What was written under a lock is seen by whoever gets it next: changes of the file are committed before it is unlocked,
-and who locks it looks what others have changed. One thread asks again for all locks that programs wait for. It also
-tells the kernel which pages are old: that waits for programs that read them, so no thread that answers these may.
+The next holder of a lock sees what was written under it: the daemon commits a file before it releases a lock, and
+revalidates the file after it acquires one. One thread polls for all blocked requests. It also invalidates the page
+cache, which blocks on running reads and therefore must not happen in a request thread.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from dfs.mount.status import GONE, NO_VERSION
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileLock
 
-SIGNALS_KEPT: Final = 256  # that came before the request that they are about was looked at
+SIGNALS_KEPT: Final = 256  # INTERRUPT requests that overtook the request they refer to
 
 log = get_logger(__name__)
 
 
 @dataclass(slots=True, eq=False)
 class _Waiting:
-    """A program that waits for a lock. `blocker`: who has it, if that is an owner of this folder."""
+    """A blocked lock request. `blocker` is the owner of the conflicting lock, if it is on this mount."""
 
     unique: int
     node: Node
@@ -51,7 +51,7 @@ class _Waiting:
 
 @dataclass(slots=True, eq=False)
 class _Taking:
-    """A lock that the masters are asked for. `is_closed`: its owner has closed the file meanwhile, or was killed."""
+    """A lock request in flight to the masters. `is_closed`: its owner has closed the file since, or was killed."""
 
     owner: Owner
     is_closed: bool = False
@@ -62,7 +62,7 @@ def _owner_of(lock: FileLock) -> Owner:
 
 
 class LockRequests:
-    """Thread-safe. `handlers` return None for a request that is answered later."""
+    """Thread-safe. A handler returns None if it replies later."""
 
     def __init__(
         self,
@@ -76,9 +76,8 @@ class LockRequests:
         handover: HandoverState | None = None,
         inherited: Callable[[], Iterable[FileLock]] | None = None,
     ) -> None:
-        """`handlers`: those of other requests; where a program closes a file, its locks go with it. `locking`
-        hears of each handle through which a file is about to be locked. `inherited`: lists the held locks, if an
-        earlier daemon took any."""
+        """`handlers` has the FLUSH and RELEASE handlers, which this class wraps. `locking` is called with the handle
+        before each lock. `contents` holds the open files. `inherited` lists the locks of an earlier daemon, if any."""
         self._holder, self._nodes, self._notify = holder, nodes, notify
         self._locking = locking
         self._contents = {} if contents is None else contents
@@ -105,7 +104,7 @@ class LockRequests:
         if reply.blocker is None:
             return (k.lock(0, LOCK_END - 1, k.UNLOCKED, 0),)
         found = reply.blocker
-        pid = found.pid if reply.holder == self._holder.id else 0  # a process of another machine has no number here
+        pid = found.pid if reply.holder == self._holder.id else 0  # a remote PID means nothing here
         return (k.lock(found.start, found.end - 1, k.EXCLUSIVE if found.is_exclusive else k.SHARED, pid),)
 
     @staticmethod
@@ -123,7 +122,7 @@ class LockRequests:
                 if (content := self._contents.get(node)) is not None and content.is_dirty:
                     content.commit()
             finally:
-                self._give_up(lock)
+                self._release_lock(lock)
             return ()
         self._locking(body[0], node)
         waiting = _Waiting(header.unique, node, lock)
@@ -133,16 +132,16 @@ class LockRequests:
             raise os_error(errno.EAGAIN)
         if reply.blocker is None:
             try:
-                if self._is_current(node):
+                if self._revalidate(node):
                     return ()
             except DfsError:
-                self._give_up(lock)
+                self._release_lock(lock)
                 raise
             waiting.is_taken = True
         with self._changed:
             if header.unique in self._signalled and not waiting.is_taken:
                 raise os_error(errno.EINTR)
-            self._need_thread()
+            self._wake_thread()
             self._waiting[header.unique] = waiting
         return None
 
@@ -171,7 +170,7 @@ class LockRequests:
             with self._changed:
                 self._taking.remove(taking)
             if taking.is_closed:  # the masters may have unlocked it first
-                self._give_up_all(*taking.owner)
+                self._release_owner(*taking.owner)
 
     def _flush(self, header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
         """Close a descriptor, and release the `fcntl` locks of its process on that file."""
@@ -221,10 +220,10 @@ class LockRequests:
             with self._changed:
                 for taking in self._taking:
                     taking.is_closed |= taking.owner == owner
-            self._give_up_all(*owner)
+            self._release_owner(*owner)
 
     def interrupt(self, unique: int) -> None:
-        """Hear that a program got a signal: it waits no more."""
+        """Cancel a blocked request because its process received a signal."""
         with self._changed:
             waiting = self._waiting.get(unique)
             if waiting is None:
@@ -234,10 +233,10 @@ class LockRequests:
             del self._waiting[unique]
         self._notify(k.failure(unique, errno.EINTR))
 
-    # --- what others have changed ---------------------------------------------------------------------------
+    # --- revalidation ---------------------------------------------------------------------------------------
 
-    def _is_current(self, node: Node, *, invalidates: bool = False) -> bool:
-        """Look what others have changed in a file that was locked; return whether the kernel's pages are of now."""
+    def _revalidate(self, node: Node, *, invalidates: bool = False) -> bool:
+        """Revalidate a file that was just locked. Return whether the page cache is current."""
         content = self._contents.get(node)
         if content is None:
             return True
@@ -247,7 +246,7 @@ class LockRequests:
             version = content.update(content.refresh())
         except GONE:  # a stale handle can still be locked
             return True
-        if version == content.cached_version != NO_VERSION:  # NO_MARK: another program here has written since
+        if version == content.cached_version != NO_VERSION:  # NO_VERSION: a local process has written since
             return True
         if invalidates:
             self._notify(k.invalidate_inode(node.id, with_pages=True))
@@ -257,11 +256,11 @@ class LockRequests:
     # --- waiting --------------------------------------------------------------------------------------------
 
     def _blocker(self, reply: m.LockReply) -> int | None:
-        """Return the owner in this folder who keeps a lock, None when it is nobody here."""
+        """Return the owner of the conflicting lock if it is on this mount."""
         return reply.blocker.owner if reply.blocker is not None and reply.holder == self._holder.id else None
 
     def _is_deadlock(self, waiting: _Waiting) -> bool:
-        """Return whether who keeps a lock waits for its own owner, through others maybe."""
+        """Return whether the chain of blocked owners leads back to this request."""
         with self._changed:
             others = {item.lock.owner: item for item in self._waiting.values() if not item.lock.is_flock}
         chain: list[_Waiting] = []
@@ -269,27 +268,27 @@ class LockRequests:
         while item is not None and item not in chain:
             chain.append(item)
             item = None if item.blocker is None else others.get(item.blocker)
-        # What was heard of each is of different moments: in a deadlock all of it stays true.
+        # The links were observed at different times. In a real deadlock all of them still hold.
         return item is waiting and all(one.blocker == self._blocker(self._holder.blocker(one.lock)) for one in chain)
 
     def _wake(self, inode: int) -> None:
-        """Let those ask again at once who wait for a lock on a file."""
+        """Make the requests that are blocked on a file retry immediately."""
         with self._changed:
             for waiting in self._waiting.values():
                 if waiting.lock.inode == inode:
                     waiting.due_s = 0.0
             self._changed.notify()
 
-    def _need_thread(self) -> None:
-        """The lock is held."""
+    def _wake_thread(self) -> None:
+        """Start or wake the polling thread. The caller holds the lock."""
         if self._thread is None:
-            thread = threading.Thread(target=self._work, name="dfs-mount-locks", daemon=True)
-            thread.start()  # the machine may give no more threads
+            thread = threading.Thread(target=self._poll, name="dfs-mount-locks", daemon=True)
+            thread.start()  # can fail, so `_thread` is set afterwards
             self._thread = thread
         self._changed.notify()
 
-    def _work(self) -> None:
-        """The root of the thread, which ends when nobody waits."""
+    def _poll(self) -> None:
+        """Poll for the blocked requests until none is left."""
         while True:
             with self._changed:
                 if not self._waiting:
@@ -304,14 +303,14 @@ class LockRequests:
                     number = self._try(waiting)
                 except (DfsError, OSError) as error:
                     number = error_number(error)
-                except Exception:  # whoever waits must hear of it, too
+                except Exception:  # the blocked process needs a reply even after a bug
                     log.exception("mount_lock_crashed")
                     number = errno.EIO
                 if number is not None:
                     self._answer(waiting, number)
 
     def _try(self, waiting: _Waiting) -> int | None:
-        """Ask for a lock again; return the number of the answer, 0 when it is taken, None when others have it."""
+        """Retry a blocked request. Return 0 on success, an errno on failure, or None if it is still blocked."""
         if not waiting.is_taken:
             reply = self._holder.blocker(waiting.lock)
             if reply.blocker is None:
@@ -323,22 +322,22 @@ class LockRequests:
                 return errno.EDEADLK if not waiting.lock.is_flock and self._is_deadlock(waiting) else None
             with self._changed:
                 waiting.is_taken = True
-        self._is_current(waiting.node, invalidates=True)
+        self._revalidate(waiting.node, invalidates=True)
         return 0
 
     def _answer(self, waiting: _Waiting, number: int) -> None:
         with self._changed:
             is_wanted = self._waiting.pop(waiting.unique, None) is not None
         if waiting.is_taken and (number or not is_wanted):
-            self._give_up(waiting.lock)
+            self._release_lock(waiting.lock)
         if is_wanted:
             self._notify(k.failure(waiting.unique, number) if number else k.reply(waiting.unique))
 
-    def _give_up_all(self, inode: int, owner: int, is_flock: bool) -> None:
-        """Unlock all that an owner has locked of a file."""
-        self._give_up(FileLock(inode, owner, is_flock, False, 0, LOCK_END))
+    def _release_owner(self, inode: int, owner: int, is_flock: bool) -> None:
+        """Release all locks of an owner on a file."""
+        self._release_lock(FileLock(inode, owner, is_flock, False, 0, LOCK_END))
 
-    def _give_up(self, lock: FileLock) -> None:
-        """Unlock what belongs to nobody any more."""
+    def _release_lock(self, lock: FileLock) -> None:
+        """Release a lock, and wake the requests that are blocked on its file."""
         self._holder.give_up(lock)
         self._wake(lock.inode)

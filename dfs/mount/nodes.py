@@ -209,7 +209,7 @@ class Nodes:
         self._handover = handover or HandoverState()
         self._lock = threading.Lock()
         self._nodes = {ROOT: self.root}
-        self._by_inode = {root.inode: self.root}
+        self._by_inode: dict[int, Node] = {}
         self._twins: dict[int, list[Node]] = {}  # by inode
         self._cached: dict[int, tuple[FileStatus, float]] = {}  # by node ID: a status, and when it was requested
         self._listed: dict[int, int] = {}  # by node ID, oldest first: the size of each cached listing
@@ -217,17 +217,26 @@ class Nodes:
         self._changed_s: dict[int, float] = {}  # by inode; a listed status that was requested earlier is stale
         self._changed_floor_s = 0.0  # the same for all other inodes
         self._tracked_s = math.inf  # since when the change feed has had no gap
+        self._bind_root()
         self._restore()
-        self._ids = itertools.count(ROOT + self._handover.records.mark())  # above those of all earlier daemons
+        self._ids = itertools.count(ROOT + self._handover.records.next_sequence())  # above those of all earlier daemons
+
+    def _bind_root(self) -> None:
+        """Set the root's request path. A mounted snapshot has the inodes of the live tree, so it keeps its own path."""
+        root = self.root
+        root.is_in_snapshot = paths.split_snapshot(root.name) is not None
+        root.path = root.name if root.is_in_snapshot else paths.at_inode(root.inode)
+        if not root.is_in_snapshot:
+            self._index(root)
 
     def _restore(self) -> None:
         found = list(self._handover.nodes())
         for record, note in found:
             node = self._nodes[record.key] = Node(record.key, None, note.name, note.kind, note.inode)
-            node.slot, node.references, node.salt, node.has_pages = record.place, record.extra, note.salt, True
+            node.slot, node.references, node.salt, node.has_pages = record.slot, record.extra, note.salt, True
             node.seen = note.seen or ((note.place, (note.inode,)) if note.place else None)
             node.copy_inode, node.orphan = note.copy_inode, note.orphan
-            node.is_in_snapshot = bool(note.salt) or note.name == paths.SNAPSHOTS
+            node.is_in_snapshot = bool(note.salt) or note.name == paths.SNAPSHOTS or self.root.is_in_snapshot
         for record, note in found:  # oldest first, so the latest claim to a name wins
             node = self._nodes[record.key]
             for parent_id, name in (*note.aliases, (note.parent, note.name)):
@@ -243,16 +252,16 @@ class Nodes:
                 node.path = note.path or self._snapshot_path(node)
         for record, name in self._handover.absent():
             if (directory := self._nodes.get(record.key)) is None:
-                self._handover.records.drop([record.place])
+                self._handover.records.drop([record.slot])
             else:
-                directory.absent[name] = record.place
+                directory.absent[name] = record.slot
 
     @staticmethod
     def _snapshot_path(node: Node) -> str:
         """Derive the path of a node in a snapshot. If its names are lost, return one that does not exist."""
         names: list[str] = []
         for above in node.lineage():
-            if not above.is_in_snapshot:
+            if not above.is_in_snapshot or above.id == ROOT:
                 return "/".join((above.path, *reversed(names)))
             names.append(above.name)
         return paths.at_inode(ALIAS_BASE)
@@ -352,7 +361,7 @@ class Nodes:
         self._nodes[node.id] = node
         if is_in_snapshot:
             node.is_in_snapshot, node.path = True, parent.entry_path(name)
-            is_top = parent.name == paths.SNAPSHOTS
+            is_top = paths.basename(parent.name) == paths.SNAPSHOTS
             node.salt = (zlib.crc32(node.path.encode()) | 1) << 32 if is_top else parent.salt
         else:
             self._index(node)
@@ -405,8 +414,8 @@ class Nodes:
         with self._lock:
             root = self.root
             self._unindex(root)
-            root.inode, root.path, root.listing = status.inode, paths.at_inode(status.inode), None
-            self._index(root)
+            root.inode, root.listing = status.inode, None
+            self._bind_root()
 
     # --- for the path adapter -------------------------------------------------------------------------------
 

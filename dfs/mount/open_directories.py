@@ -55,7 +55,7 @@ class OpenDirectories:
     def restore(self, node: Node, record: Record, note: HandleNote) -> None:
         """Continue with a handle of the previous daemon."""
         directory = self._directories[record.key] = _OpenDirectory(node, record.extra)
-        directory.slot = record.place
+        directory.slot = record.slot
         if note.pages:
             directory.firsts = [first for first, _ in note.pages]
             directory.afters = [after for _, after in note.pages]

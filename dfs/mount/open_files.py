@@ -167,7 +167,7 @@ class OpenFiles:
             content.user_count += 1
             content.is_writable |= note.flags & os.O_ACCMODE != os.O_RDONLY
             content.is_appended |= bool(note.flags & os.O_APPEND)
-            self._files[record.key] = _OpenFile(content, note.flags, record.place)
+            self._files[record.key] = _OpenFile(content, note.flags, record.slot)
         closing = [  # files that were being truncated by path, or closed
             self._resume(closed, found.state.status, recovered)
             for node_id, found in tuple(recovered.items())
@@ -265,8 +265,8 @@ class OpenFiles:
         if flags & os.O_TRUNC and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
             layout = self._layout(node)
             known = None if layout is None else layout.status
-        elif is_write_only and flags & os.O_APPEND:
-            known = known or node.last_status  # an append does not need the current size
+        elif is_write_only and flags & os.O_APPEND and self._nodes.is_tracked(time.monotonic()):
+            known = known or node.last_status  # needs no current size, and the feed reports a changed name
         content, status, version = self._get(node, known, is_read=not is_write_only)
         try:
             if is_checked:
@@ -280,6 +280,8 @@ class OpenFiles:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
                 content.truncate(0, layout)
+                if is_read_only:  # closing this handle commits nothing
+                    content.commit()
         except BaseException:
             self._put(content)
             raise
@@ -290,6 +292,7 @@ class OpenFiles:
         flags |= os.O_DIRECT if is_direct else 0
         # Local writes go through the page cache, so it stays valid if it was valid before.
         is_cached = content.cached_version != NO_VERSION and version in (NO_VERSION, content.cached_version)
+        is_cached &= version != NO_VERSION or version_of(status) <= content.cached_version  # dirty on an old base
         is_cached |= not node.has_pages and not is_write_only and self._begin_pages(content, version)
         node.has_pages |= is_write_only and not is_direct
         if not is_cached:
@@ -358,6 +361,10 @@ class OpenFiles:
                 content.user_count += 1
             try:
                 status = content.refresh() if is_read else self._names.status(node)
+                if is_read and version_of(status) > version_of(content.status) and content.is_dirty:
+                    # The dirty data pins an outdated base version, which would break close-to-open consistency.
+                    self._stop_caching(node)
+                    status = content.refresh() if content.commit_quietly() else status
                 return content, status, content.update(status)
             except BaseException:
                 self._put(content)

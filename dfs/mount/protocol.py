@@ -1,7 +1,7 @@
-"""The messages between the kernel and a file system outside of it (`/dev/fuse`, protocol 7): bytes in, values out.
+"""Parses the requests and encodes the replies of FUSE protocol 7. No I/O.
 
-The layouts are those of linux/fuse.h. The kernel only adds fields at their ends and flags, and names in its first
-message which ones it knows. Integers use the host's byte order. Pure.
+The layouts are those of linux/fuse.h, in the host's byte order. Later kernels only append fields and add flags, which
+INIT negotiates. Names are converted with `dfs.paths.decode_name`, so they can hold any bytes.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from dfs.errors import ProtocolError, VersionMismatch
 from dfs.paths import decode_name, encode_name
 
 MAJOR: Final = 7
-MINOR: Final = 38  # the newest whose messages are known here; the kernel speaks the older one of both
+MINOR: Final = 38  # the newest supported minor version; both sides use the lower of theirs
 MINOR_MIN: Final = 31  # Linux 5.4; older ones lack fields
 ROOT: Final = 1  # the node of the mounted directory
 HEADER_SIZE: Final = 40
-WRITE_SIZE_MAX: Final = 1024 * 1024  # bytes of one write; the kernel takes 256 pages
+WRITE_SIZE_MAX: Final = 1024 * 1024  # bytes per WRITE: the kernel's limit of 256 pages
 REQUEST_SIZE_MAX: Final = WRITE_SIZE_MAX + 4096  # with its header
-ENTRIES_SIZE_MAX: Final = 1024 * 1024  # bytes of one reply to a reading of a directory
-COPY_SIZE_MAX: Final = 0xFFFFF000  # bytes that the reply to one CopyRange can tell of
-NAME_SIZE_MAX: Final = 1024  # bytes of a name in a request, as the kernel limits it
+ENTRIES_SIZE_MAX: Final = 1024 * 1024  # bytes per READDIR reply
+COPY_SIZE_MAX: Final = 0xFFFFF000  # the largest count that a COPY_FILE_RANGE reply can report
+NAME_SIZE_MAX: Final = 1024  # the kernel's limit for a name in a request
 
 
 class Feature(enum.IntFlag):
-    """What the kernel offers in its first message, and what is taken of it."""
+    """The capability flags of INIT."""
 
     ASYNC_READ = 1 << 0
     POSIX_LOCKS = 1 << 1
@@ -40,18 +40,18 @@ class Feature(enum.IntFlag):
     READDIRPLUS = 1 << 13
     READDIRPLUS_AUTO = 1 << 14
     ASYNC_DIO = 1 << 15
-    WRITEBACK_CACHE = 1 << 16  # never taken: a file that grows elsewhere would keep its old size here for ever
+    WRITEBACK_CACHE = 1 << 16  # never requested: the kernel would ignore size changes by other clients
     PARALLEL_DIROPS = 1 << 18
-    POSIX_ACL = 1 << 20  # the kernel asks for access control lists, and judges by them
+    POSIX_ACL = 1 << 20  # the kernel fetches and enforces ACLs
     ABORT_ERROR = 1 << 21
     MAX_PAGES = 1 << 22
     CACHE_SYMLINKS = 1 << 23
-    HANDLE_KILLPRIV_V2 = 1 << 28  # without it each write asks for an extended attribute first
+    HANDLE_KILLPRIV_V2 = 1 << 28  # without it, a GETXATTR precedes each write
     SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30
     HAS_EXPIRE_ONLY = 1 << 35  # an entry can be expired without detaching it from processes that use it
     DIRECT_IO_ALLOW_MMAP = 1 << 36  # also implies that a direct write invalidates the page cache
-    HAS_RESEND = 1 << 39  # it sends requests again that nobody has answered, when it is asked to
+    HAS_RESEND = 1 << 39  # the kernel can resend unanswered requests
 
 
 WANTED: Final = (
@@ -73,16 +73,16 @@ WANTED: Final = (
 )
 
 NOTHING: Final = Feature(0)
-LOCKS: Final = Feature.POSIX_LOCKS | Feature.FLOCK_LOCKS  # without them the kernel's own locks, of this machine, count
+LOCKS: Final = Feature.POSIX_LOCKS | Feature.FLOCK_LOCKS  # without them, locks are local to the mount
 
-RESENT: Final = 1 << 63  # of the number of a request: it was sent before, to a server that did not answer it
-NO_REPLY: Final = frozenset({2, 36, 42})  # kinds of requests that need no answer: Forget, Interrupt
+RESENT: Final = 1 << 63  # in a request ID: an earlier daemon received the request and did not reply
+NO_REPLY: Final = frozenset({2, 36, 42})  # the opcodes FORGET, INTERRUPT and BATCH_FORGET
 
 # --- flags of single messages
 
-OPEN_DIRECT_IO: Final = 1 << 0  # of a reply to Open: the kernel keeps no pages of this handle
-OPEN_KEEP_CACHE: Final = 1 << 1  # the pages that it has are those of this version
-OPEN_CACHE_DIRECTORY: Final = 1 << 3  # the kernel may keep the names that it reads
+OPEN_DIRECT_IO: Final = 1 << 0  # in a reply to Open: the handle bypasses the page cache
+OPEN_KEEP_CACHE: Final = 1 << 1  # the cached pages are still valid
+OPEN_CACHE_DIRECTORY: Final = 1 << 3  # the kernel may cache the listing
 SET_MODE: Final = 1 << 0  # of SetAttributes.valid
 SET_UID: Final = 1 << 1
 SET_GID: Final = 1 << 2
@@ -92,11 +92,11 @@ SET_MTIME: Final = 1 << 5
 SET_HANDLE: Final = 1 << 6
 SET_ATIME_NOW: Final = 1 << 7
 SET_MTIME_NOW: Final = 1 << 8
-SET_KILL_SUIDGID: Final = 1 << 11  # somebody cuts the file who may not leave it those bits
+SET_KILL_SUIDGID: Final = 1 << 11  # the truncation must clear the set-id bits
 OPEN_KILL_SUIDGID: Final = 1 << 0  # of Open.open_flags, likewise
 EXPIRE_ONLY: Final = 1 << 0  # of an entry invalidation; requires `Feature.HAS_EXPIRE_ONLY`
 GET_HANDLE: Final = 1 << 0  # of GetAttributes.flags
-WRITE_FROM_CACHE: Final = 1 << 0  # of Write.write_flags: a mapped page; the handle is a guess
+WRITE_FROM_CACHE: Final = 1 << 0  # of Write.write_flags: writeback of a mapped page, through an arbitrary handle
 WRITE_KILL_SUIDGID: Final = 1 << 2
 SHARED: Final = 0  # kinds of locks
 EXCLUSIVE: Final = 1
@@ -106,7 +106,7 @@ UNLOCKED: Final = 2
 
 
 class Header(NamedTuple):
-    """What each request begins with. `node`: the object that it is about; `pid`: the thread that waits."""
+    """The header of each request. `unique` is the request ID, and `pid` the ID of the calling thread."""
 
     size: int
     opcode: int
@@ -129,7 +129,7 @@ class Lookup(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """(node, count) of each node whose references go. No reply."""
+    """The kernel drops references: (node ID, count) pairs. No reply."""
 
     nodes: tuple[tuple[int, int], ...]
 
@@ -140,7 +140,7 @@ class GetAttributes(NamedTuple):
 
 
 class SetAttributes(NamedTuple):
-    """Times are nanoseconds since 1970. `valid` says which fields count."""
+    """SETATTR. `valid` selects the fields to set. Times are nanoseconds since 1970."""
 
     valid: int
     handle: int
@@ -233,7 +233,7 @@ class Read(NamedTuple):
 
 
 class ReadDirectory(NamedTuple):
-    """`offset`: that of the last entry that the kernel has; 0 at first."""
+    """READDIR or READDIRPLUS. `offset` is that of the last entry returned, or 0."""
 
     handle: int
     offset: int
@@ -252,14 +252,14 @@ class Write(NamedTuple):
 
 
 class Flush(NamedTuple):
-    """A descriptor was closed; others of the same handle may be open. `owner`: whose locks by `fcntl` go now."""
+    """A descriptor was closed; its handle may have others. The `fcntl` locks of `owner` end."""
 
     handle: int
     owner: int = 0
 
 
 class Release(NamedTuple):
-    """No descriptor and no mapping uses the handle any more. `owner`: whose locks by `flock` go now."""
+    """The last descriptor or mapping of a handle is gone. The `flock` locks of `owner` end."""
 
     handle: int
     owner: int = 0
@@ -314,7 +314,7 @@ class GetLock(NamedTuple):
 
 
 class SetLock(NamedTuple):
-    """Lock bytes `start` to `last`, or unlock them. `is_waiting`: the program waits while others keep it from that."""
+    """Lock or unlock the bytes `start` to `last`, inclusive. `is_waiting`: block while the lock is held elsewhere."""
 
     handle: int
     owner: int
@@ -327,7 +327,7 @@ class SetLock(NamedTuple):
 
 
 class Interrupt(NamedTuple):
-    """Whoever waits for the request `unique` got a signal."""
+    """The process that waits for the request `unique` received a signal."""
 
     unique: int
 
@@ -340,7 +340,7 @@ class Allocate(NamedTuple):
 
 
 class CopyRange(NamedTuple):
-    """Copy bytes from one open file into another, both of this folder."""
+    """copy_file_range(2) between two open files of this mount."""
 
     handle: int
     offset: int
@@ -356,13 +356,13 @@ class Destroy(NamedTuple):
 
 
 class Unknown(NamedTuple):
-    """An operation that is not served."""
+    """A request with an unsupported opcode."""
 
     opcode: int
 
 
 Body = tuple[Any, ...]  # one of the classes above
-_new: Final = tuple.__new__  # a request is made with each call of a program, and the classes' own way takes longer
+_new: Final = tuple.__new__  # faster than the NamedTuple constructor, and used for every request
 
 _HEADER: Final = struct.Struct("=IIQQIIIHH")
 _U32: Final = struct.Struct("=I")
@@ -382,12 +382,12 @@ _RENAME2: Final = struct.Struct("=QII")
 
 
 def parse(data: memoryview) -> tuple[Header, Body]:
-    """Return a request as the device gave it, whole; raise `ProtocolError` when it is not one."""
+    """Parse one complete request; raise `ProtocolError` if it is malformed."""
     if len(data) < HEADER_SIZE:
-        raise ProtocolError(f"a request of {len(data)} bytes has no whole header")
+        raise ProtocolError(f"FUSE request of {len(data)} bytes is shorter than its header")
     size, opcode, unique, node, uid, gid, pid, extensions, _ = _HEADER.unpack_from(data)
     if size != len(data) or 8 * extensions > size - HEADER_SIZE:
-        raise ProtocolError(f"a request of {len(data)} bytes says that it has {size}")
+        raise ProtocolError(f"FUSE request has {len(data)} bytes, but its header declares {size}")
     header = _new(Header, (size, opcode, unique, node, uid, gid, pid))
     try:
         if (fixed := _FIXED.get(opcode)) is not None:
@@ -397,21 +397,21 @@ def parse(data: memoryview) -> tuple[Header, Body]:
         parser = _PARSERS.get(opcode)
         return header, Unknown(opcode) if parser is None else parser(body, header)
     except struct.error:
-        raise ProtocolError(f"a request of kind {opcode} has only {len(data) - HEADER_SIZE} bytes") from None
+        raise ProtocolError(f"FUSE request {opcode} has a truncated body of {len(data) - HEADER_SIZE} bytes") from None
 
 
 def _names(data: memoryview, count: int) -> list[str]:
-    """Return the names that a request ends with; each ends with a NUL."""
+    """Parse `count` NUL-terminated names."""
     found = bytes(data).split(b"\0")
     if len(found) <= count:
-        raise ProtocolError(f"a request with {len(found) - 1} names instead of {count}")
+        raise ProtocolError(f"FUSE request has {len(found) - 1} names, expected {count}")
     return [decode_name(name) for name in found[:count]]
 
 
 def _name(data: memoryview) -> str:
     name, end, _ = bytes(data).partition(b"\0")
     if not end:
-        raise ProtocolError("a request with 0 names instead of 1")
+        raise ProtocolError("FUSE request has 0 names, expected 1")
     return decode_name(name)
 
 
@@ -429,7 +429,7 @@ def _forget(data: memoryview, header: Header) -> Forget:
 def _batch_forget(data: memoryview, _header: Header) -> Forget:
     count = _U32.unpack_from(data)[0]
     if 8 + 16 * count > len(data):
-        raise ProtocolError(f"a request names {count} nodes to forget in {len(data)} bytes")
+        raise ProtocolError(f"BATCH_FORGET of {len(data)} bytes is too short for {count} nodes")
     return Forget(tuple(_U64X2.iter_unpack(data[8 : 8 + 16 * count])))
 
 
@@ -469,16 +469,16 @@ def _create(data: memoryview, _header: Header) -> Create:
 def _write(data: memoryview, _header: Header) -> Write:
     handle, offset, size, write_flags, _, flags, _ = _WRITE.unpack_from(data)
     if len(data) != _WRITE.size + size:
-        raise ProtocolError(f"a write of {size} bytes brings {len(data) - _WRITE.size}")
+        raise ProtocolError(f"WRITE declares {size} bytes, but carries {len(data) - _WRITE.size}")
     return Write(handle, offset, data[_WRITE.size :], write_flags, flags)
 
 
 def _setxattr(data: memoryview, _header: Header) -> SetXattr:
-    size, flags = _U32X2.unpack_from(data)  # the short form: SETXATTR_EXT is not taken
+    size, flags = _U32X2.unpack_from(data)  # the short form, because SETXATTR_EXT is not requested
     name = _name(data[8:])
     start = 8 + len(encode_name(name)) + 1
     if len(data) < start + size:
-        raise ProtocolError(f"an attribute of {size} bytes comes in {len(data)}")
+        raise ProtocolError(f"SETXATTR of {len(data)} bytes is too short for a value of {size}")
     return SetXattr(name, bytes(data[start : start + size]), flags)
 
 
@@ -497,7 +497,7 @@ def _lock_fields(data: memoryview, *, is_waiting: bool) -> tuple[int, int, int, 
     return handle, owner, start, last, kind, pid, bool(flags & 1), is_waiting
 
 
-_FIXED: Final[dict[int, tuple[type[Body], struct.Struct]]] = {  # requests that have no names and no bytes
+_FIXED: Final[dict[int, tuple[type[Body], struct.Struct]]] = {  # by opcode: requests that one struct decodes
     3: (GetAttributes, struct.Struct("=I4xQ")),
     5: (ReadLink, struct.Struct("")),
     14: (Open, _U32X2),
@@ -547,7 +547,7 @@ _PARSERS: Final[dict[int, Callable[[memoryview, Header], Body]]] = {
 
 
 class Attributes(NamedTuple):
-    """What `stat` tells of a file. `inode` is for people; the kernel knows objects by their node."""
+    """The fields of stat(2). `inode` is only st_ino; the kernel identifies a file by its node ID."""
 
     inode: int
     size: int
@@ -566,7 +566,7 @@ _REPLY: Final = struct.Struct("=IiQ")
 _ATTRIBUTES: Final = "QQQqqqIIIIIIIIII"
 _NO_FIELDS: Final = (0,) * len(_ATTRIBUTES)
 _ENTRY: Final = struct.Struct(f"=QQQQII{_ATTRIBUTES}")
-_TOLD: Final = struct.Struct(f"=QII{_ATTRIBUTES}")
+_ATTRIBUTES_REPLY: Final = struct.Struct(f"=QII{_ATTRIBUTES}")
 _OPENED: Final = struct.Struct("=QII")
 _INITIAL: Final = struct.Struct("=IIIIHHIIHHI28x")
 _STATFS: Final = struct.Struct("=QQQQQIII28x")
@@ -574,40 +574,40 @@ _DIRENT: Final = struct.Struct("=QQII")
 _NOTIFY_INODE: Final = struct.Struct("=Qqq")
 _NOTIFY_ENTRY: Final = struct.Struct("=QII")
 _NOTIFY_STORE: Final = struct.Struct("=QQI4x")
-BLOCK_SIZE: Final = 512  # the unit in which `stat` counts blocks
-IO_SIZE: Final = 64 * 1024  # bytes that programs are advised to read and write at a time
+BLOCK_SIZE: Final = 512  # the unit of st_blocks
+IO_SIZE: Final = 64 * 1024  # st_blksize
 
 
 def reply(unique: int, *parts: bytes | bytearray | memoryview) -> list[bytes | bytearray | memoryview]:
-    """Return the pieces of an answer, to be written in one call."""
+    """Return the buffers of a successful reply, for one writev(2)."""
     return [_REPLY.pack(_REPLY.size + sum(map(len, parts)), 0, unique), *parts]
 
 
 def failure(unique: int, number: int) -> list[bytes | bytearray | memoryview]:
-    """Return the answer that a request failed with an error number, which is positive."""
+    """Return an error reply with a positive errno."""
     return [_REPLY.pack(_REPLY.size, -number, unique)]
 
 
 def negotiate(init: Init, more: Feature = NOTHING) -> tuple[Feature, bytes]:
-    """Return what is taken of what the kernel offers, and the body of the answer; raise `VersionMismatch`.
+    """Return the negotiated features and the reply to INIT; raise `VersionMismatch` for a kernel that is too old.
 
-    `more`: what is wanted beyond `WANTED`."""
+    `more`: features to request in addition to `WANTED`."""
     if init.major != MAJOR or init.minor < MINOR_MIN:
-        text = f"this kernel speaks version {init.major}.{init.minor} of the protocol; {MAJOR}.{MINOR_MIN} is the least"
+        text = f"the kernel has FUSE protocol {init.major}.{init.minor}, but {MAJOR}.{MINOR_MIN} or later is required"
         raise VersionMismatch(f"{text} (Linux 5.4)")
     taken = init.features & (WANTED | more)
-    if not taken & Feature.DIRECT_IO_ALLOW_MMAP:  # before Linux 6.6 its pages outlive a write that passes them by,
-        taken |= init.features & Feature.AUTO_INVAL_DATA  # unless it compares times before it reads them
+    if not taken & Feature.DIRECT_IO_ALLOW_MMAP:  # then a direct write does not invalidate the page cache,
+        taken |= init.features & Feature.AUTO_INVAL_DATA  # so the kernel must check the mtime before each read
     low, high = taken & 0xFFFFFFFF, taken >> 32
     pages = WRITE_SIZE_MAX // 4096
-    background, congested = 48, 36  # requests that nobody waits for, as readahead; they must leave threads for others
+    background, congested = 48, 36  # limits for readahead and writeback, which must leave threads for other requests
     return taken, _INITIAL.pack(
         MAJOR, min(MINOR, init.minor), WRITE_SIZE_MAX, low, background, congested, WRITE_SIZE_MAX, 1, pages, 0, high
     )
 
 
 def _fields(found: Attributes) -> tuple[int, ...]:
-    """Return attributes as the kernel's structure has them."""
+    """Return the fields of `struct fuse_attr`."""
     inode, size, atime, mtime, ctime, mode, link_count, uid, gid, rdev, hole_size = found
     second = 10**9
     times = atime // second, mtime // second, ctime // second, atime % second, mtime % second, ctime % second
@@ -615,24 +615,24 @@ def _fields(found: Attributes) -> tuple[int, ...]:
 
 
 def entry(node: int, found: Attributes | None, valid_s: float) -> bytes:
-    """Return the body that names a node; node 0 without attributes: the name is free, which the kernel may keep."""
+    """Return the reply to LOOKUP. Node 0 without attributes is a negative dentry, which the kernel may cache."""
     seconds, rest_ns = int(valid_s), int(valid_s % 1 * 10**9)
     fields = _NO_FIELDS if found is None else _fields(found)
     return _ENTRY.pack(node, 0, seconds, seconds, rest_ns, rest_ns, *fields)
 
 
 def attributes(found: Attributes, valid_s: float) -> bytes:
-    """Return the body that tells attributes."""
-    return _TOLD.pack(int(valid_s), int(valid_s % 1 * 10**9), 0, *_fields(found))
+    """Return the reply to GETATTR or SETATTR."""
+    return _ATTRIBUTES_REPLY.pack(int(valid_s), int(valid_s % 1 * 10**9), 0, *_fields(found))
 
 
 def opened(handle: int, flags: int) -> bytes:
-    """Return the body that gives a handle."""
+    """Return the reply to OPEN or OPENDIR."""
     return _OPENED.pack(handle, flags, 0)
 
 
 def written(size: int) -> bytes:
-    """Return the body that tells how much was written, or how large an extended attribute is."""
+    """Return the reply to WRITE, or to a query for the size of an extended attribute."""
     return _U32X2.pack(size, 0)
 
 
@@ -647,17 +647,17 @@ def node_of(entry_reply: bytes) -> int:
 
 
 def lock(start: int, last: int, kind: int, pid: int) -> bytes:
-    """Return the body that tells of a lock."""
+    """Return the reply to GETLK."""
     return _LOCKED.pack(start, last, kind, pid)
 
 
 def space(block_size: int, blocks: int, free: int, files: int, files_free: int) -> bytes:
-    """Return the body that tells how full the file system is."""
+    """Return the reply to STATFS."""
     return _STATFS.pack(blocks, free, free, files, files_free, block_size, 255, block_size)
 
 
 def directory_entry(name: bytes, inode: int, offset: int, mode: int, plus: bytes = b"") -> bytes:
-    """Return one entry of a directory; `plus` is its `entry`, where that was asked for."""
+    """Return one entry of a READDIR reply. For READDIRPLUS, `plus` is the result of `entry`."""
     size = len(plus) + _DIRENT.size + len(name)
     return plus + _DIRENT.pack(inode, offset, len(name), mode >> 12) + name + bytes(-size % 8)
 
@@ -669,32 +669,32 @@ def entry_size(name: bytes, *, is_plus: bool) -> int:
 
 
 def resend() -> list[bytes | bytearray | memoryview]:
-    """Return the notice that the kernel is to send all requests again that are not answered."""
+    """Return the notification that makes the kernel resend all unanswered requests."""
     return [_REPLY.pack(_REPLY.size, 7, 0)]
 
 
 def invalidate_inode(node: int, *, with_pages: bool) -> list[bytes | bytearray | memoryview]:
-    """Return the notice that attributes of a node, and maybe its pages, are not current any more."""
+    """Return the notification that invalidates the attributes of a node, and optionally its pages."""
     body = _NOTIFY_INODE.pack(node, 0 if with_pages else -1, 0)
     return [_REPLY.pack(_REPLY.size + len(body), 2, 0), body]
 
 
-def invalidated_node(notice: Sequence[Buffer]) -> int:
-    """Return the node of which a notice says that its attributes are not current, 0 for another notice."""
-    if _REPLY.unpack(notice[0])[1] != 2:
+def invalidated_node(notification: Sequence[Buffer]) -> int:
+    """Return the node ID if a notification invalidates only attributes, and otherwise 0."""
+    if _REPLY.unpack(notification[0])[1] != 2:
         return 0
-    node, offset, _ = _NOTIFY_INODE.unpack(notice[1])
+    node, offset, _ = _NOTIFY_INODE.unpack(notification[1])
     return int(node) if offset < 0 else 0
 
 
 def store(node: int, data: Buffer) -> list[bytes | bytearray | memoryview]:
-    """Return the notice that gives the kernel the first bytes of a file, as if it had asked for them."""
+    """Return the notification that stores the first bytes of a file in the page cache."""
     body = _NOTIFY_STORE.pack(node, 0, len(data))
     return [_REPLY.pack(_REPLY.size + len(body) + len(data), 4, 0), body, data]
 
 
 def invalidate_entry(parent: int, name: str) -> list[bytes | bytearray | memoryview]:
-    """Return the notice that a name may stand for something else: the kernel is to ask for it when it is used."""
+    """Return the notification that expires a dentry, so that its next use causes a lookup."""
     encoded = encode_name(name)
     body = _NOTIFY_ENTRY.pack(parent, len(encoded), EXPIRE_ONLY) + encoded + b"\0"
     return [_REPLY.pack(_REPLY.size + len(body), 3, 0), body]

@@ -1,8 +1,8 @@
-"""The threads that take requests of the kernel and answer them. Every request is answered, whatever happens: a program
-that waits for an answer can neither go on nor be killed.
+"""The thread pool that reads FUSE requests and replies to them.
 
-One thread always waits for the next request, so that nothing that takes long holds others up, and so that the kernel
-can tell of signals. Who is killed while it waits gets its answer at once; what it asked for may still happen.
+Every request gets a reply, even after a bug, because a process that waits for one cannot be killed. One thread always
+reads from the kernel, so slow requests block neither other requests nor INTERRUPT. A process that is killed while it
+waits gets its reply immediately; its operation may still complete.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from dfs.mount.device import RESTART
 from dfs.mount.error_numbers import error_number
 from dfs.mount.filesystem import Filesystem
 
-SERVERS_MAX: Final = 8  # that may die while they work for one request, before that is an error
-THREADS_MAX: Final = 64  # requests under way; more wait
-TICK_S: Final = 1.0  # between two looks at what has waited for long
-WATCH_S: Final = 0.05  # between two looks at programs that got a signal while they waited
-EXITING: Final = 0x4  # of the flags in /proc/PID/stat: the program ends
-KILLED: Final = 1 << 8  # of the pending signals: SIGKILL, which the kernel sets for every deadly one
-FLUSH: Final = 25  # the kind of a request that frees the locks of a program, also of one that was killed
-_ENDED: Final = (errno.ENODEV, errno.ECONNABORTED, errno.EBADF)  # the folder is not mounted any more
-_PASSING: Final = (errno.EINTR, errno.EAGAIN, errno.ENOENT)
-_PLAIN: Final = frozenset(  # the most frequent requests: of which nothing is noted, unless an earlier server had them
+CRASHES_MAX: Final = 8  # a request fails with EIO after this many daemons have died while handling it
+THREADS_MAX: Final = 64  # concurrent requests; further ones are queued
+TICK_S: Final = 1.0  # between checks for old dirty data
+WATCH_S: Final = 0.05  # between checks whether an interrupted process is being killed
+EXITING: Final = 0x4  # PF_EXITING, in the flags of /proc/PID/stat
+KILLED: Final = 1 << 8  # SIGKILL in the mask of pending signals; the kernel sets it for every fatal signal
+FLUSH: Final = 25  # the opcode that releases a process's locks, so it is handled even for a killed one
+_ENDED: Final = (errno.ENODEV, errno.ECONNABORTED, errno.EBADF)  # the file system is unmounted
+_TRANSIENT: Final = (errno.EINTR, errno.EAGAIN, errno.ENOENT)
+_PLAIN: Final = frozenset(  # the fast path: frequent requests that need no call journal unless they are resent
     {k.Lookup, k.GetAttributes, k.Open, k.Read, k.Write, k.Flush, k.Release, k.OpenDirectory, k.ReadDirectory}
 )
 
@@ -43,13 +43,13 @@ log = get_logger(__name__)
 
 
 def begin(fd: int, more: k.Feature = k.LOCKS) -> k.Feature:
-    """Agree with the kernel on how to speak, before anything else; return what was agreed on."""
+    """Handle the INIT request, and return the negotiated features."""
     data = bytearray(k.REQUEST_SIZE_MAX)
     while True:
         size = os.readv(fd, [data])
         header, body = k.parse(memoryview(data)[:size])
         if not isinstance(body, k.Init):
-            raise ProtocolError("the kernel began with another request than its first")
+            raise ProtocolError("the kernel's first FUSE request is not INIT")
         try:
             features, answer = k.negotiate(body, more)
         except DfsError:
@@ -60,102 +60,102 @@ def begin(fd: int, more: k.Feature = k.LOCKS) -> k.Feature:
 
 
 def notify(fd: int, parts: list[bytes | bytearray | memoryview]) -> None:
-    """Send a notice. One about pages of a file that programs read would wait for threads that wait for it."""
+    """Send a notification. A page invalidation blocks on running reads, so a request thread must not send one."""
     try:
         os.writev(fd, parts)
     except OSError as error:
-        if error.errno not in (errno.ENOENT, *_ENDED):  # the kernel does not know the node: nothing to forget
+        if error.errno not in (errno.ENOENT, *_ENDED):  # ENOENT: the kernel has nothing cached
             raise
 
 
 class Server:
-    """Serves one mounted folder until it is unmounted.
+    """Serves one mount until it is unmounted.
 
-    `restart`: ends this server soon, for another one to take its place; None: there would be none.
+    `restart` asks the supervisor to replace this daemon; None if the kernel does not support a handover.
     """
 
-    def __init__(self, fd: int, folder: Filesystem, *, restart: Callable[[], None] | None = None) -> None:
+    def __init__(self, fd: int, filesystem: Filesystem, *, restart: Callable[[], None] | None = None) -> None:
         self._fd = fd
-        self._folder = folder
+        self._filesystem = filesystem
         self._restart = restart
         self._lock = threading.Lock()
         self._thread_count = 0
-        self._free_count = 0  # threads that wait for a request
-        self._backlog: deque[bytes] = deque()  # requests that found no thread
-        self._waiting: dict[int, int] = {}  # by request: the thread of a program that waits for its answer
-        self._interrupted: dict[int, float] = {}  # requests whose program got a signal, and since when
+        self._free_count = 0  # idle threads
+        self._backlog: deque[bytes] = deque()  # requests that wait for a thread
+        self._waiting: dict[int, int] = {}  # by request ID: the calling thread, until it has its reply
+        self._interrupted: dict[int, float] = {}  # by request ID: when its process received a signal
         self._has_ended = threading.Event()
         self._tick = threading.Event()
 
     def start(self, *, is_successor: bool = False) -> None:
-        """Begin to serve; first what an earlier server has not answered."""
+        """Start serving. A successor first has the kernel resend the unanswered requests."""
         if is_successor:
-            notify(self._fd, k.resend())  # before anybody reads a request, which would come twice
+            notify(self._fd, k.resend())  # before any thread reads a request, which would then arrive twice
         with self._lock:
             self._start_thread()
 
     def run(self, wait_s: float = math.inf) -> None:
-        """Serve until the folder is unmounted, for so long at most, then commit what waits."""
+        """Serve until the unmount, or for at most `wait_s`. Then commit all dirty data."""
         until_s = time.monotonic() + wait_s
         while not self._has_ended.is_set() and time.monotonic() < until_s:
             self._tick.wait(WATCH_S if self._interrupted else TICK_S)
             self._tick.clear()
             try:
-                self._answer_killed()
-                self._folder.commit_due()
-            except Exception:  # the thread that looks after all others goes on
+                self._reply_to_killed()
+                self._filesystem.commit_due()
+            except Exception:  # background commits must continue after a bug
                 log.exception("mount_tick_failed")
-        self._folder.close()
+        self._filesystem.close()
 
     # --- threads --------------------------------------------------------------------------------------------
 
     def _start_thread(self) -> None:
-        """Start one more; the lock is held."""
+        """Start a request thread. The caller holds the lock."""
         threading.Thread(target=self._serve, name="dfs-mount", daemon=True).start()
         self._thread_count += 1
         self._free_count += 1
 
     def _serve(self) -> None:
-        """The root of each thread."""
+        """Read and handle requests until the unmount."""
         buffer = bytearray(k.REQUEST_SIZE_MAX)
         view = memoryview(buffer)
         while True:
             try:
                 size = os.readv(self._fd, [buffer])
             except OSError as error:
-                if error.errno in _PASSING:
+                if error.errno in _TRANSIENT:
                     continue
                 if error.errno not in _ENDED:
                     log.exception("mount_device_failed")
                 self._has_ended.set()
                 self._tick.set()
                 return
-            if int.from_bytes(view[4:8], sys.byteorder) in k.NO_REPLY:  # it takes no time
+            if int.from_bytes(view[4:8], sys.byteorder) in k.NO_REPLY:  # these never block
                 self._handle(view[:size])
                 continue
             with self._lock:
                 if self._free_count == 1 and self._thread_count >= THREADS_MAX:
-                    self._put_off(view[:size])
+                    self._enqueue(view[:size])
                     continue
                 self._free_count -= 1
                 if not self._free_count and self._thread_count < THREADS_MAX:
                     try:
                         self._start_thread()
-                    except RuntimeError as error:  # then nobody listens until a request is done
+                    except RuntimeError as error:  # no thread reads until a request completes
                         log.warning("mount_has_no_more_threads", count=self._thread_count, reason=str(error))
             self._handle(view[:size])
             while True:
-                with self._lock:  # what is put off comes before this thread is free, or finds it so
+                with self._lock:  # atomic, so that no request is queued while this thread becomes idle
                     if not self._backlog:
                         self._free_count += 1
                         break
                     data = self._backlog.popleft()
-                is_wanted = int.from_bytes(data[8:16], sys.byteorder) in self._waiting  # else its program was killed
+                is_wanted = int.from_bytes(data[8:16], sys.byteorder) in self._waiting  # else its process was killed
                 if is_wanted or int.from_bytes(data[4:8], sys.byteorder) == FLUSH:
                     self._handle(memoryview(data))
 
-    def _put_off(self, data: memoryview) -> None:
-        """Let a request wait until a thread is free; the lock is held."""
+    def _enqueue(self, data: memoryview) -> None:
+        """Queue a request until a thread is free. The caller holds the lock."""
         unique, thread = int.from_bytes(data[8:16], sys.byteorder), int.from_bytes(data[32:36], sys.byteorder)
         self._waiting[unique] = thread
         self._backlog.append(bytes(data))
@@ -163,15 +163,15 @@ class Server:
     # --- one request ----------------------------------------------------------------------------------------
 
     def _handle(self, data: memoryview) -> None:
-        """Answer a request. The thread must go on whatever happens: others wait for it."""
+        """Handle one request. Never raises."""
         try:
             header, body = k.parse(data)
             if type(body) in _PLAIN and header.unique < k.RESENT:
-                self._answer_first(header, body)
+                self._dispatch(header, body)
             elif isinstance(body, k.Forget):
-                self._folder.forget(body)
+                self._filesystem.forget(body)
             elif isinstance(body, k.Interrupt):
-                self._folder.interrupt(body.unique)
+                self._filesystem.interrupt(body.unique)
                 self._interrupted[body.unique] = time.monotonic()
                 self._tick.set()
             else:
@@ -185,28 +185,28 @@ class Server:
                 self._send(k.failure(int.from_bytes(data[8:16], sys.byteorder), errno.EIO))
 
     def _answer(self, header: k.Header, body: k.Body) -> None:
-        with self._folder.recording(header, body) as server_count:
+        with self._filesystem.recording(header, body) as crash_count:
             if header.unique & k.RESENT:
-                self._answer_again(header, body, server_count)
+                self._handle_resent(header, body, crash_count)
             elif isinstance(body, k.GetXattr) and body.name == RESTART:
                 self._restart_for(header)
             else:
-                self._answer_first(header, body)
+                self._dispatch(header, body)
 
-    def _answer_again(self, header: k.Header, body: k.Body, server_count: int) -> None:
-        """Answer a request that an earlier server has not answered, though it may have done what was asked."""
-        self._interrupted[header.unique] = time.monotonic()  # that server may have heard of a signal
+    def _handle_resent(self, header: k.Header, body: k.Body, crash_count: int) -> None:
+        """Handle a resent request, which an earlier daemon may have executed."""
+        self._interrupted[header.unique] = time.monotonic()  # that daemon may have received its INTERRUPT
         if isinstance(body, k.GetXattr) and body.name == RESTART:
             self._send(k.reply(header.unique, f"{__version__} {os.getpid()}".encode()))
-        elif server_count >= SERVERS_MAX:
-            log.error("mount_request_refused", request=type(body).__name__, reason=f"{server_count} servers died of it")
+        elif crash_count >= CRASHES_MAX:
+            log.error("mount_request_refused", request=type(body).__name__, reason=f"{crash_count} daemons crashed")
             self._send(k.failure(header.unique, errno.EIO))
         else:
-            self._folder.prepare_resent(header)
-            self._answer_first(header, body)
+            self._filesystem.prepare_resent(header)
+            self._dispatch(header, body)
 
     def _restart_for(self, header: k.Header) -> None:
-        """Let the next server answer, or say that there would be none."""
+        """Trigger a restart, after which the next daemon replies; or reply with the reason why that is impossible."""
         if header.uid not in (0, os.getuid()):
             self._send(k.failure(header.unique, errno.EPERM))
         elif self._restart is None:
@@ -217,8 +217,8 @@ class Server:
             except OSError as error:
                 self._send(k.failure(header.unique, error.errno or errno.EIO))
 
-    def _answer_first(self, header: k.Header, body: k.Body) -> None:
-        handler = self._folder.handlers.get(type(body))
+    def _dispatch(self, header: k.Header, body: k.Body) -> None:
+        handler = self._filesystem.handlers.get(type(body))
         if handler is None:
             self._send(k.failure(header.unique, 0 if isinstance(body, k.Destroy) else errno.ENOSYS))
             return
@@ -230,19 +230,19 @@ class Server:
             log.debug("mount_request_failed", request=type(body).__name__, number=number, reason=str(error))
             self._send(k.failure(header.unique, number))
             return
-        except Exception:  # a bug: whoever waits must hear of it, too
+        except Exception:  # the process needs a reply even after a bug
             log.exception("mount_request_crashed", request=type(body).__name__)
             self._send(k.failure(header.unique, errno.EIO))
             return
         finally:
             is_wanted = self._waiting.pop(header.unique, None) is not None
-        if answer is None:  # it waits for a lock, and is answered when it has that
+        if answer is None:  # a blocked lock request; the lock thread replies
             return
         if not is_wanted or not self._send(k.reply(header.unique, *answer)):
-            self._folder.undo(header, body, answer)
+            self._filesystem.undo(header, body, answer)
 
     def _send(self, parts: list[bytes | bytearray | memoryview]) -> bool:
-        """Write an answer; return whether somebody still waited for it."""
+        """Write a reply; return whether the kernel accepted it."""
         try:
             os.writev(self._fd, parts)
         except OSError as error:
@@ -255,29 +255,29 @@ class Server:
             return False
         return True
 
-    # --- programs that were killed --------------------------------------------------------------------------
+    # --- killed processes ------------------------------------------------------------------------------------
 
-    def _answer_killed(self) -> None:
-        """Answer the requests of programs that are to end; signals of other kinds change nothing."""
+    def _reply_to_killed(self) -> None:
+        """Reply with EINTR to the requests of processes that are being killed. Other signals have no effect."""
         for unique, since_s in tuple(self._interrupted.items()):
             thread = self._waiting.get(unique)
-            if thread is None:  # answered, or not noted yet
+            if thread is None:  # already answered, or not registered yet
                 if time.monotonic() - since_s > TICK_S:
                     self._interrupted.pop(unique, None)
-            elif is_ending(thread):
+            elif is_exiting(thread):
                 self._interrupted.pop(unique, None)
                 if self._waiting.pop(unique, None) is not None:
                     self._send(k.failure(unique, errno.EINTR))
 
 
-def is_ending(thread: int) -> bool:
-    """Return whether a thread of this machine was killed, or is gone."""
-    folder = Path("/proc") / str(thread)
+def is_exiting(thread: int) -> bool:
+    """Return whether a local thread is being killed or has exited."""
+    process = Path("/proc") / str(thread)
     try:
-        flags = int((folder / "stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[6])
+        flags = int((process / "stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[6])
         if flags & EXITING:
             return True
-        for line in (folder / "status").read_text(encoding="utf-8", errors="replace").splitlines():
+        for line in (process / "status").read_text(encoding="utf-8", errors="replace").splitlines():
             if line.startswith(("SigPnd:", "ShdPnd:")) and int(line.split()[1], 16) & KILLED:
                 return True
     except (OSError, ValueError, IndexError):

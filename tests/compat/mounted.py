@@ -1,7 +1,7 @@
-"""A mounted folder whose server was killed: what it left in its holder's memory, and what the next one finds there.
+"""The handover state of a killed mount daemon: writes it for the archives, and takes it over from them.
 
-`dfs mount --restart` lets a later release begin with this memory, and with the command line of the holder. The kernel
-is played, so nothing is mounted.
+`dfs mount --restart` starts a later release with this state and with the supervisor's command line. This module calls
+the request handlers in place of the kernel, so nothing is mounted.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from dfs.mount.daemon import Task
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
-from dfs.mount.holder import TRIAL, Held
 from dfs.mount.options import MountOptions
+from dfs.mount.supervisor import TRIAL, Held
 from tests.compat.commands import ROOT
 
 HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
-RENAME = k.Rename("made-in-a-folder", k.ROOT, "moved-in-a-folder", 0)  # was done, and not answered
-UNANSWERED = 1 << 20  # its number
+RENAME = k.Rename("made-in-a-folder", k.ROOT, "moved-in-a-folder", 0)  # applied, but not answered
+UNANSWERED = 1 << 20  # its request ID
 LINE = b"noted, and not stored yet\n"
-SIZE = 6000  # bytes to which the file was cut then
-OWNER = 7  # of locks,
-LOCKS = ((10, 19, k.EXCLUSIVE), (100, 199, k.SHARED))  # which are of these bytes
+SIZE = 6000  # the size to which the file was then truncated
+OWNER = 7  # of the locks
+LOCKS = ((10, 19, k.EXCLUSIVE), (100, 199, k.SHARED))  # their byte ranges and kinds
 TASK, MEMORY = "mounted.json", "mounted.memory"
 
 
 class Server:
-    """One server of a folder. `left`: the memory that an earlier one left."""
+    """One mount daemon. `left` is a file with the handover state of its predecessor."""
 
     def __init__(self, config: ClusterConfig, path: str, left: Path | None = None) -> None:
         memory = make_memory()
@@ -52,7 +52,7 @@ class Server:
         self._unique = 2 * UNANSWERED if left else 2
 
     def ask(self, body: Any, node: int = k.ROOT, *, unique: int = 0, before: Callable[[], object] = bool) -> bytes:
-        """Answer a request of the kernel; `before` that, when it is done, something else happens."""
+        """Handle a request, and call `before` just before the reply."""
         self._unique += 2
         header = HEADER._replace(node=node, unique=unique or self._unique)
         with self.filesystem.recording(header, body):
@@ -63,7 +63,7 @@ class Server:
             return b"".join(answer)
 
     def create(self, name: str) -> tuple[int, int]:
-        """Make a file; return its node and the open file."""
+        """Create a file; return its node ID and handle."""
         answer = self.ask(k.Create(name, os.O_RDWR | os.O_EXCL, 0o100640, 0))
         return int.from_bytes(answer[:8], "little"), int.from_bytes(answer[-16:-8], "little")
 
@@ -74,7 +74,7 @@ class Server:
         return self.ask(k.Read(handle, 0, 1 << 20))
 
     def end(self) -> None:
-        """Be killed: commit nothing, unlock nothing."""
+        """Stop like a killed daemon, without committing or unlocking anything."""
         self.filesystem._feed.close()
         self.filesystem._lease.close()
         self.client.lock_holder._held.clear()
@@ -83,9 +83,9 @@ class Server:
 
 
 def leave_folder(config: ClusterConfig, path: str, target: Path, look: Callable[[], None]) -> dict[str, int]:
-    """Work in a folder until its server is killed, and write down what its holder has; return the file that is open.
+    """Use a mount, kill its daemon, and save the handover state in `target`; return the open file.
 
-    `look` is called just before.
+    `look` is called just before the kill.
     """
     server = Server(config, path)
     server.ask(k.MakeDirectory("made-in-a-folder", 0o750, 0))
@@ -110,7 +110,7 @@ def leave_folder(config: ClusterConfig, path: str, target: Path, look: Callable[
 
 @contextlib.contextmanager
 def next_server(config: ClusterConfig, path: str, left: Path) -> Iterator[Server]:
-    """Run the server that follows; it keeps the locks of the one before."""
+    """Run the successor, which keeps its predecessor's locks."""
     server = Server(config, path, left / MEMORY)
     try:
         yield server
@@ -119,11 +119,11 @@ def next_server(config: ClusterConfig, path: str, left: Path) -> Iterator[Server
 
 
 def check_programs_go_on(server: Server, path: str, node: int, handle: int) -> None:
-    """Be the kernel and the programs that an earlier server left."""
+    """Continue the programs that were using the killed daemon, and check their data and locks."""
     expected = bytearray((b"stored\n" * 1000)[:SIZE])
     expected[700 : 700 + len(LINE)] = LINE
-    assert server.read(handle) == expected, "what was written is there"
-    server.ask(RENAME, unique=UNANSWERED | k.RESENT)  # it would fail if it was made again
+    assert server.read(handle) == expected, "the dirty data is preserved"
+    server.ask(RENAME, unique=UNANSWERED | k.RESENT)  # it would fail if it were applied again
     for first, last, kind in LOCKS:
         wanted = k.GetLock(handle, OWNER + 1, first, last, k.EXCLUSIVE, 2, False, is_waiting=False)
         assert server.ask(wanted, node) == k.lock(first, last, kind, 1)
@@ -133,7 +133,7 @@ def check_programs_go_on(server: Server, path: str, node: int, handle: int) -> N
 
 
 def check_later_program_can_take_over(config: ClusterConfig, left: Path) -> None:
-    """Begin as `dfs mount --restart` lets the installed program begin: with the words of the one that ran."""
+    """Run the trial of `dfs mount --restart` with the command line that the earlier release wrote."""
     words = json.loads((left / TASK).read_text())
     words["access"]["secret_file"] = str(config.secret_file)
     command = [sys.executable, "-P", "-m", "dfs.mount.daemon", json.dumps(words), TRIAL]

@@ -1,4 +1,4 @@
-"""A mounted folder is an ordinary one: for programs, for two machines at once, and when the cluster does not answer."""
+"""End-to-end tests of real FUSE mounts: ordinary programs, two mounts, daemon crashes and an unresponsive cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.folders import TIMEOUT_S, Folders, mounted_folders, why_not
 
-CALL_TIMEOUT_S = 3  # of the mount whose masters stand still
+CALL_TIMEOUT_S = 3  # of the mount whose masters are paused
 
 pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not() or "it can be mounted")
 
@@ -43,7 +43,7 @@ def test_an_ordinary_session_works(folders: Folders) -> None:
     assert folders.shell(script) == "one\ntwo\nthree\ntwo\nthr\n0\n"
 
 
-def test_a_file_that_is_moved_into_the_cluster_onto_itself_stays(folders: Folders) -> None:
+def test_moving_a_file_from_the_mount_onto_itself_keeps_it(folders: Folders) -> None:
     (folders.first / "only").write_text("copy")
     with pytest.raises(AssertionError, match="'/only' are the same file, accessed through a mount"):
         folders.dfs("moveFromLocal", "-f", str(folders.first / "only"), "/only")
@@ -52,10 +52,10 @@ def test_a_file_that_is_moved_into_the_cluster_onto_itself_stays(folders: Folder
     assert folders.shell("ls; cat moved; rm moved") == "moved\ncopy"
 
 
-def test_who_opens_a_file_after_it_was_closed_elsewhere_reads_all_of_it(folders: Folders) -> None:
+def test_open_sees_all_data_of_a_remote_close(folders: Folders) -> None:
     folders.shell(
         f"touch {folders.second}/shared; until [ -e shared ]; do sleep 0.1; done"
-    )  # a new name takes a second
+    )  # a new name can take a second to appear
     program = f"""
 for number in range(40):
     text = "x" * (number * 37 % 100) + str(number)
@@ -70,7 +70,7 @@ for number in range(40):
     folders.shell("rm shared")
 
 
-def test_lines_that_are_appended_on_two_machines_are_all_there(folders: Folders) -> None:
+def test_appends_from_two_mounts_are_all_preserved(folders: Folders) -> None:
     line = 'for i in $(seq 40); do echo "$0 $i" >> {}/log; done'
     commands = [
         ["bash", "-ec", line.format(folder), name] for folder in (folders.first, folders.second) for name in "ab"
@@ -93,7 +93,7 @@ def test_an_open_file_outlives_its_name(folders: Folders) -> None:
     assert folders.shell(script) == "one\ntwo\ntwo\nlate\nmoved\n1\n26\n"
 
 
-def test_only_one_can_make_a_lock_file(folders: Folders) -> None:
+def test_only_one_process_can_create_a_lock_file(folders: Folders) -> None:
     program = f"""
 import os, threading
 won = []
@@ -113,7 +113,7 @@ for _ in range(20):
     assert folders.run(sys.executable, "-c", program) == ""
 
 
-def test_who_closes_a_file_over_the_quota_hears_of_it(folders: Folders) -> None:
+def test_close_reports_an_exceeded_quota(folders: Folders) -> None:
     folders.shell("mkdir small")
     with folders.cluster.client() as client:
         client.quotas.set("/small", stored_size=300_000)
@@ -130,7 +130,7 @@ except OSError as error:
     assert folders.shell("stat -f -c %b small; rm -r small") == "24\n"
 
 
-def test_snapshots_are_read_below_the_folder_and_never_change(folders: Folders) -> None:
+def test_snapshots_are_readable_and_immutable(folders: Folders) -> None:
     folders.shell("mkdir kept; echo old > kept/f")
     with folders.cluster.client() as client:
         client.snapshots.create("/kept", "before")
@@ -147,25 +147,25 @@ def test_snapshots_are_read_below_the_folder_and_never_change(folders: Folders) 
     folders.shell("rm -r kept")
 
 
-def test_mounted_folders_are_listed(folders: Folders) -> None:
+def test_mounts_are_listed(folders: Folders) -> None:
     listed = json.loads(folders.dfs("mount", "--json"))
     assert {"folder": str(folders.first), "source": "memory:/"} in listed
 
 
 def servers(place: Path) -> list[int]:
-    """Return the processes of a folder: the one that stays, and its servers, the present one last."""
+    """Return the PIDs of a mount: its supervisor, then its daemons in the order of their start."""
     log = place.with_suffix(".log").read_text(encoding="utf-8")
     return [int(pid) for pid in dict.fromkeys(re.findall(r"pid=(\d+)", log))]
 
 
 def end_server(place: Path) -> None:
-    """Kill the server of a folder, and wait for the next one."""
+    """Kill the daemon of a mount, and wait for its successor."""
     known = servers(place)
     os.kill(known[-1], signal.SIGKILL)
-    wait_until(lambda: len(servers(place)) > len(known), TIMEOUT_S, "the next server begins")
+    wait_until(lambda: len(servers(place)) > len(known), TIMEOUT_S, "a new daemon has started")
 
 
-def test_programs_go_on_when_the_server_of_their_folder_is_killed(folders: Folders) -> None:
+def test_programs_continue_when_the_daemon_is_killed(folders: Folders) -> None:
     place = folders.first.parent / "successors"
     folders.mount(place)
     script = """
@@ -182,14 +182,14 @@ def test_programs_go_on_when_the_server_of_their_folder_is_killed(folders: Folde
     )
     folders.shell("until [ -e a/copy ]; do sleep 0.1; done", folder=place)
     for _ in range(4):
-        time.sleep(0.3)  # at some moment
+        time.sleep(0.3)  # only varies the moment of the kill
         end_server(place)
     folders.shell("touch stop", folder=place)
     assert program.communicate(timeout=TIMEOUT_S)[0] == "one\ntwo\nline\nlast\ncopy\ncount\nlog\n"
     folders.dfs("umount", str(place))
 
 
-def test_the_installed_version_takes_a_folder_over(folders: Folders) -> None:
+def test_restart_hands_a_mount_over_to_the_installed_version(folders: Folders) -> None:
     place = folders.first.parent / "upgraded"
     folders.mount(place)
     script = "exec 7>f; echo one >&7; touch ready; until [ -e go ]; do sleep 0.1; done; echo two >&7; exec 7>&-; cat f"
@@ -202,7 +202,7 @@ def test_the_installed_version_takes_a_folder_over(folders: Folders) -> None:
     folders.dfs("umount", str(place))
 
 
-def test_a_folder_whose_processes_were_all_killed_is_mounted_again(folders: Folders) -> None:
+def test_a_dead_mount_can_be_mounted_again(folders: Folders) -> None:
     place = folders.first.parent / "killed"
     folders.mount(place)
     for pid in servers(place):
@@ -216,7 +216,7 @@ def test_a_folder_whose_processes_were_all_killed_is_mounted_again(folders: Fold
     assert place not in [found.folder for found in mounts()]
 
 
-def test_a_mount_in_the_foreground_says_when_it_works_and_ends_well_when_it_is_told_to(folders: Folders) -> None:
+def test_a_foreground_mount_reports_readiness_and_exits_cleanly_on_a_signal(folders: Folders) -> None:
     place = folders.first.parent / "foreground"
     command = [sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "-o", f"log={place}.log", str(place)]
     with subprocess.Popen(
@@ -230,7 +230,7 @@ def test_a_mount_in_the_foreground_says_when_it_works_and_ends_well_when_it_is_t
     assert mounting.returncode == 0
 
 
-def test_a_mount_that_may_wait_works_as_soon_as_the_cluster_answers(folders: Folders) -> None:
+def test_a_waiting_mount_works_as_soon_as_the_cluster_responds(folders: Folders) -> None:
     place = folders.first.parent / "patient"
     options = f"wait,timeout=1s,log={place}.log"
     command = [sys.executable, "-P", "-m", "dfs", "mount", "-o", options, str(place)]
@@ -250,8 +250,8 @@ def test_a_mount_that_may_wait_works_as_soon_as_the_cluster_answers(folders: Fol
     folders.dfs("umount", str(place))
 
 
-def test_nothing_hangs_while_the_masters_do_not_answer(folders: Folders) -> None:
-    """Last: the masters of this cluster stand still at its end."""
+def test_nothing_hangs_while_the_masters_are_unresponsive(folders: Folders) -> None:
+    """Must run last, because it leaves the masters paused."""
     place = folders.first.parent / "third"
     folders.mount(place, CALL_TIMEOUT_S)
     with stopped(folders.cluster):
@@ -262,7 +262,7 @@ def test_nothing_hangs_while_the_masters_do_not_answer(folders: Folders) -> None
         assert killed.stdout is not None
         with killed.stdout as stdout:
             stdout.readline()
-        while not is_asleep(killed.pid):  # it waits for the folder then
+        while not is_asleep(killed.pid):  # it is blocked on the mount
             time.sleep(0.01)
         began_s = time.monotonic()
         killed.kill()
@@ -280,7 +280,7 @@ def is_asleep(pid: int) -> bool:
 
 @contextlib.contextmanager
 def stopped(cluster: MemoryCluster) -> Iterator[None]:
-    """Let the masters stand still."""
+    """Pause the masters."""
     go_on = threading.Event()
 
     async def stand() -> None:

@@ -15,6 +15,7 @@ import pytest
 
 from dfs import errors, paths
 from dfs.client import DfsClient
+from dfs.client.open_file import DfsFile
 from dfs.mount import protocol as k
 from dfs.mount.error_numbers import error_number
 from dfs.mount.nodes import Nodes
@@ -183,6 +184,30 @@ def test_the_retry_of_an_open_succeeds_although_the_name_was_replaced_again(here
     assert read(here, here.open(node, os.O_RDONLY)) == b"second"
 
 
+def test_an_open_sees_remote_writes_although_the_file_is_dirty(here: Machine, other: DfsClient) -> None:
+    node = here.put("f", b"....")
+    here.write(here.open(node), b"a")
+    other.write_at("/f", 3, b"bc")
+    reply = here.ask(k.Open(os.O_RDONLY), node)
+    assert not reply[8] & k.OPEN_KEEP_CACHE
+    assert read(here, k.node_of(reply)) == b"a..bc"
+
+
+def test_a_read_is_retried_while_other_clients_keep_replacing_the_version(
+    here: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handle, readinto_at, conflicts = here.open(here.put("f", b"data")), DfsFile.readinto_at, [1, 2, 3]
+
+    def conflicting(*arguments: Any) -> int:
+        if conflicts and conflicts.pop():
+            raise errors.Conflict("the version was replaced")
+        return readinto_at(*arguments)
+
+    monkeypatch.setattr(DfsFile, "readinto_at", conflicting)
+    assert read(here, handle) == b"data"
+    assert not conflicts
+
+
 def test_truncate_by_a_stale_name_is_retried(here: Machine, other: DfsClient) -> None:
     other.put(b"old", "/f")
     node = resolve(here, "f")
@@ -221,6 +246,21 @@ def test_a_new_snapshot_becomes_visible(here: Machine, other: DfsClient) -> None
     other.rename("/d", "/e")
     assert read(here, here.open(node, os.O_RDONLY)) == b"old"
     assert errno_of(here, k.Link(node, "link")) == errno.EXDEV
+
+
+@pytest.mark.parametrize(("path", "inner"), [("/d/.snapshot/s", "f"), ("/d/.snapshot", "s/f")])
+def test_a_mounted_snapshot_is_not_the_live_directory(
+    cluster: MemoryCluster, other: DfsClient, path: str, inner: str
+) -> None:
+    other.put(b"old", "/d/f", parents=True)
+    other.snapshots.create("/d", "s")
+    other.write_at("/d/f", 0, b"new")
+    machine = Machine(cluster, features=MANUAL_FEED, path=path)
+    try:
+        assert read(machine, machine.open(resolve(machine, inner), os.O_RDONLY)) == b"old"
+        assert errno_of(machine, k.Unlink(inner[0])) == errno.EROFS
+    finally:
+        machine.end()
 
 
 # --- files without a name

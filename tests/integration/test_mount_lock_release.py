@@ -53,7 +53,7 @@ def test_an_ofd_lock_ends_with_its_open_file(daemon: Server, restart: str) -> No
     daemon.ask(lock(handle, OPEN_FILE), node)
     if restart == "earlier-release":
         records = daemon.handover.records
-        records.drop([record.place for record in records._scan() if record.kind == LOCK_OWNER])
+        records.drop([record.slot for record in records._scan() if record.kind == LOCK_OWNER])
     if restart != "none":
         daemon = daemon.successor()
     try:

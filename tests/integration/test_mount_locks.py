@@ -1,4 +1,4 @@
-"""Locks of programs in mounted folders hold over all machines, and go with whoever had them."""
+"""Locks exclude processes on all mounts, and end with their process."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def python(folders: Folders, folder: Path, script: str, *arguments: str) -> str:
 
 
 def hold(folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
-    """Start a program that has a lock until its input ends."""
+    """Start a process that holds a lock until its input ends."""
     process = subprocess.Popen(
         [sys.executable, "-c", HOLD, *arguments], cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
@@ -91,7 +91,7 @@ def hold(folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
     return process
 
 
-def test_programs_of_two_machines_that_count_under_locks_count_right(folders: Folders) -> None:
+def test_a_counter_under_a_lock_is_correct_across_mounts(folders: Folders) -> None:
     with ThreadPoolExecutor(4) as threads:
         work = [threads.submit(python, folders, place, COUNT) for place in (folders.first, folders.second) * 2]
         for done in work:
@@ -99,7 +99,7 @@ def test_programs_of_two_machines_that_count_under_locks_count_right(folders: Fo
     assert (folders.second / "count").read_bytes().split() == [b"24", b"24"]
 
 
-def test_who_locks_a_file_that_grows_elsewhere_reads_it_to_its_end(folders: Folders) -> None:
+def test_a_lock_holder_reads_all_remote_growth(folders: Folders) -> None:
     script = """
 import fcntl, os, sys
 short = []
@@ -119,7 +119,7 @@ print(short)
 
 
 @pytest.mark.parametrize("kind", ["flock", "lockf"])
-def test_a_lock_keeps_other_machines_out_until_its_program_is_killed(folders: Folders, kind: str) -> None:
+def test_a_lock_excludes_other_mounts_until_its_process_is_killed(folders: Folders, kind: str) -> None:
     name = f"held-{kind}"
     with hold(folders.first, name, kind) as holder, ThreadPoolExecutor(1) as thread:
         try:
@@ -133,7 +133,7 @@ def test_a_lock_keeps_other_machines_out_until_its_program_is_killed(folders: Fo
 
 
 @pytest.mark.parametrize("kind", ["flock", "lockf"])
-def test_locks_hold_while_the_server_of_a_folder_is_killed(folders: Folders, kind: str) -> None:
+def test_locks_survive_a_daemon_kill(folders: Folders, kind: str) -> None:
     place, name = folders.first.parent / f"locked-{kind}", f"kept-{kind}"
     folders.mount(place)
     with hold(place, name, kind) as holder, ThreadPoolExecutor(1) as thread:
@@ -150,11 +150,11 @@ def test_locks_hold_while_the_server_of_a_folder_is_killed(folders: Folders, kin
     folders.dfs("umount", str(place))
 
 
-def test_two_programs_that_wait_for_each_other_are_told(folders: Folders) -> None:
+def test_a_local_deadlock_is_reported(folders: Folders) -> None:
     assert python(folders, folders.first, CROSS) == "1"
 
 
-def test_a_database_is_changed_on_two_machines(folders: Folders) -> None:
+def test_sqlite_works_across_mounts(folders: Folders) -> None:
     script = """
 import sqlite3
 for turn in range(5):
@@ -171,7 +171,7 @@ for turn in range(5):
 
 
 @pytest.mark.parametrize("change", ["mv job/file job/other", "mv job done", "rm job/file", "rm -r job"])
-def test_a_program_goes_on_with_a_file_that_another_machine_renames_or_deletes(folders: Folders, change: str) -> None:
+def test_a_process_continues_after_a_remote_rename_or_delete(folders: Folders, change: str) -> None:
     script = """
 import os, subprocess, sys
 os.makedirs("job", exist_ok=True)
@@ -179,7 +179,7 @@ with open("job/file", "w") as file, open("job/log", "a") as log:
     print("one", file=file, flush=True)
     print("one", file=log, flush=True)
     os.fsync(file.fileno())
-    seen = "until test -e job/file; do sleep 0.05; done; "  # new names are there within a second
+    seen = "until test -e job/file; do sleep 0.05; done; "  # a new name appears within a second
     subprocess.run(seen + sys.argv[1], shell=True, check=True, cwd=sys.argv[2])
     print("two", file=file)
     print("two", file=log)
@@ -189,7 +189,7 @@ with open("job/file", "w") as file, open("job/log", "a") as log:
     assert found == ("" if change.startswith("rm") else "one\ntwo\n")
 
 
-def test_lines_do_not_land_in_a_file_that_took_the_name_elsewhere(folders: Folders) -> None:
+def test_appends_do_not_reach_the_file_that_took_the_name(folders: Folders) -> None:
     script = """
 import subprocess, sys
 with open("log", "a") as log:

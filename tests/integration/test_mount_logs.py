@@ -1,6 +1,6 @@
-"""Logs in a mounted folder: some programs append to them while others read, here and on other machines.
+"""Log files on a mount: processes append while others read, on the same mount and on others.
 
-The kernel is played by the test, which calls the handlers of requests, so nothing is mounted.
+The tests call the request handlers in place of the kernel, so nothing is mounted.
 """
 
 from __future__ import annotations
@@ -19,37 +19,37 @@ from tests.integration.test_mount_requests import Machine, cluster, here, names,
 __all__ = ["cluster", "here", "there"]  # fixtures
 
 
-def test_who_follows_a_log_sees_what_another_machine_appends_to_its_tail(here: Machine, there: Machine) -> None:
+def test_a_reader_sees_remote_appends_to_the_tail(here: Machine, there: Machine) -> None:
     node = here.put("followed", b"")
     with there.client.appender("/followed") as appender:
         appender.append(b"line\n").result()
         handle = here.open(node, os.O_RDONLY)
         for count in 2, 3, 4:
             appender.append(b"line\n").result()
-            here.filesystem._nodes.track(0.0)  # the masters tell what others change, of which this is nothing
+            here.filesystem._nodes.track(0.0)  # the change feed is up, but does not report record appends
             size = int.from_bytes(here.ask(k.GetAttributes(0, 0), node)[24:32], "little")
             assert size == 5 * count
             assert here.ask(k.Read(handle, 0, 100)) == b"line\n" * count
 
 
-def test_who_is_about_to_read_a_log_has_its_lines_placed_before_the_kernel_locks_a_page(here: Machine) -> None:
+def test_getattr_before_a_read_commits_pending_appends(here: Machine) -> None:
     node = here.put("polled", b"first ")
     reader, writer = here.open(node, os.O_RDONLY), here.open(node, os.O_WRONLY | os.O_APPEND)
     here.write(writer, b"line\n")
     here.ask(k.GetAttributes(k.GET_HANDLE, writer), node)
-    assert here.client.lookup("/polled").size == 6, "who appends does not wait when it asks for the size"
+    assert here.client.lookup("/polled").size == 6, "GETATTR by the appender does not commit"
     here.ask(k.GetAttributes(k.GET_HANDLE, reader), node)
     assert here.client.lookup("/polled").size == 11
 
 
-def test_a_log_that_others_append_to_is_listed_without_a_size_that_would_be_kept(
+def test_the_size_of_a_growing_file_is_not_cached_from_a_listing(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here.put("listed-log", b"")
     list_page = here.client.list_page
 
     def counted(path: str, after: str) -> Any:
-        """List as the masters do when the server of an open tail has told them how long that is."""
+        """List like the masters when they know the length of an open tail."""
         reply = list_page(path, after)
         entries = (structs.replace(one, size=5) if one.path == "listed-log" else one for one in reply.entries)
         return structs.replace(reply, entries=tuple(entries))
@@ -57,17 +57,17 @@ def test_a_log_that_others_append_to_is_listed_without_a_size_that_would_be_kept
     monkeypatch.setattr(here.client, "list_page", counted)
     with there.client.appender("/listed-log") as appender:
         appender.append(b"line\n").result()
-        here.filesystem._nodes.track(0.0)  # then the kernel may keep for long what it is told
+        here.filesystem._nodes.track(0.0)  # allows long cache times
         directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")
         assert dict(names(here.ask(k.ReadDirectory(directory, 0, 1 << 20, True))))["listed-log"] == 0
         appender.append(b"line\n").result()
         told = here.ask(k.Lookup("listed-log"))
         assert int.from_bytes(told[48:56], "little") == 10
-        assert int.from_bytes(told[16:24], "little") == 0, "seconds for which the kernel keeps that"
+        assert int.from_bytes(told[16:24], "little") == 0, "the attribute timeout in seconds"
 
 
-def test_the_kernel_keeps_no_pages_for_who_follows_a_log(here: Machine, there: Machine) -> None:
-    """It would fill them up with zeros when it hears of a new end while it fetches the last one."""
+def test_a_log_reader_bypasses_the_page_cache(here: Machine, there: Machine) -> None:
+    """The kernel would pad the last page with zeros if the size grew while it read that page."""
 
     def opened(node: int) -> tuple[int, bool]:
         answer = here.ask(k.Open(os.O_RDONLY), node)
@@ -83,11 +83,11 @@ def test_the_kernel_keeps_no_pages_for_who_follows_a_log(here: Machine, there: M
     with there.client.appender("/written-there") as appender:
         for text in b"one ", b"one two ":
             appender.append(text[-4:]).result()
-            wait_until(lambda text=text: here.ask(k.Read(handle, 0, 100)) == text, 30, "all of it is read")
+            wait_until(lambda text=text: here.ask(k.Read(handle, 0, 100)) == text, 30, "all data is read")
         assert opened(node)[1]
 
 
-def test_who_reads_a_log_bit_by_bit_while_it_grows_gets_all_of_it(here: Machine) -> None:
+def test_small_reads_of_a_growing_log_return_all_data(here: Machine) -> None:
     node, text = here.put("bits", b""), b"".join(b"%07d\n" % number for number in range(100_000))
     writer, reader = here.open(node, os.O_WRONLY | os.O_APPEND), here.open(node, os.O_RDONLY)
     found = b""
@@ -101,14 +101,14 @@ def test_who_reads_a_log_bit_by_bit_while_it_grows_gets_all_of_it(here: Machine)
 
 
 @pytest.mark.parametrize("is_here", [False, True])
-def test_what_the_kernel_has_heard_of_a_longer_file_is_in_the_pages_that_it_fetches_meanwhile(
+def test_a_read_includes_growth_that_a_concurrent_getattr_reported(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch, *, is_here: bool
 ) -> None:
     name = f"longer-{is_here}"
     node = here.put(name, b"one ")
     handle, read = here.open(node, os.O_RDONLY), Content._read_stored
 
-    def slowly(*arguments: Any, **named: Any) -> None:
+    def delayed(*arguments: Any, **named: Any) -> None:
         read(*arguments, **named)
         monkeypatch.setattr(Content, "_read_stored", read)
         if is_here:
@@ -118,5 +118,5 @@ def test_what_the_kernel_has_heard_of_a_longer_file_is_in_the_pages_that_it_fetc
             here.filesystem._nodes.changed_remotely(here.filesystem._nodes[node].inode)
         assert int.from_bytes(here.ask(k.GetAttributes(0, 0), node)[24:32], "little") == 8
 
-    monkeypatch.setattr(Content, "_read_stored", slowly)
+    monkeypatch.setattr(Content, "_read_stored", delayed)
     assert here.ask(k.Read(handle, 0, 4096)) == b"one two "

@@ -339,6 +339,14 @@ def test_an_acl_set_by_a_non_member_clears_setgid(here: Machine, name: str, gid:
     assert mode_in(here, node) == after
 
 
+def test_a_read_only_open_commits_its_truncation_of_an_empty_file(here: Machine, name: str) -> None:
+    """Otherwise other clients would not see the new mtime until the timer commits it."""
+    node = here.put(name, b"")
+    here.client.set_attributes(f"/{name}", NewAttributes(mtime_us=1))
+    here.open(node, os.O_RDONLY | os.O_TRUNC)
+    assert here.client.lookup(f"/{name}").mtime_us > 1
+
+
 def test_fallocate_within_the_size_updates_the_mtime(here: Machine, name: str) -> None:
     node = here.put(name, OLD)
     here.client.set_attributes(f"/{name}", NewAttributes(mtime_us=1))

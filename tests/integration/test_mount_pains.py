@@ -1,4 +1,4 @@
-"""Is what people suffer from in other mounted cluster file systems none here?
+"""The mount avoids common problems of distributed FUSE file systems.
 
 The others have their tests where they belong: programs that hang, old contents, lost lines and dead servers in
 test_mount.py; corrupt files in test_mount_programs.py; slow small files in test_mount_requests.py.
@@ -17,8 +17,8 @@ from dfs.config import DEFAULT_CONFIG
 from tests.support.in_process.folders import TIMEOUT_S, Folders, mounted_folders
 from tests.support.memory_use import peak_size
 
-CALL_TIMEOUT_S = 3  # of the mount whose chunk servers are gone
-MEMORY_MIB = 2  # that may wait to be stored in one mount
+CALL_TIMEOUT_S = 3  # of the mount whose chunk servers are stopped
+MEMORY_MIB = 2  # the dirty data limit of one mount
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +27,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Folders]:
         yield found
 
 
-def test_who_stops_the_cluster_hears_of_its_mounted_folders(folders: Folders) -> None:
+def test_stopping_the_cluster_reports_its_mounts(folders: Folders) -> None:
     config = folders.first.parent / "its own" / "cluster.ini"
     config.parent.mkdir()
     text = DEFAULT_CONFIG.read_text("utf-8")
@@ -39,7 +39,7 @@ def test_who_stops_the_cluster_hears_of_its_mounted_folders(folders: Folders) ->
     assert "mounted" not in folders.dfs("--config", str(config), "down")
 
 
-def test_names_that_come_move_and_go_elsewhere_are_soon_known_here(folders: Folders) -> None:
+def test_remote_namespace_changes_become_visible(folders: Folders) -> None:
     script = """
         first=$PWD; second=$0; mkdir names; seq 20 | sed s,^,names/, | xargs touch
         cd $second; until [ "$(ls names 2>&1 | wc -l)" = 20 ]; do sleep 0.1; done
@@ -50,7 +50,7 @@ def test_names_that_come_move_and_go_elsewhere_are_soon_known_here(folders: Fold
     assert folders.run("bash", "-euc", script, str(folders.second)) == "20\n"
 
 
-def test_nothing_is_called_stored_while_no_server_can_store_it(folders: Folders) -> None:
+def test_no_commit_is_acknowledged_without_chunk_servers(folders: Folders) -> None:
     place = folders.first.parent / "impatient"
     folders.mount(place, CALL_TIMEOUT_S)
     program = """
@@ -93,7 +93,7 @@ os.close(fd)
     folders.dfs("umount", str(place))
 
 
-def test_what_waits_to_be_stored_takes_little_memory(folders: Folders) -> None:
+def test_dirty_data_stays_within_the_memory_limit(folders: Folders) -> None:
     place = folders.first.parent / "small"
     place.mkdir()
     folders.dfs("mount", "-o", f"log={place}.log,memory={MEMORY_MIB}MiB", str(place))
@@ -111,7 +111,7 @@ for file in files:
     folders.dfs("umount", str(place))
 
 
-def test_space_and_owners_are_told_as_they_are(folders: Folders) -> None:
+def test_df_and_stat_report_space_and_owners(folders: Folders) -> None:
     folders.shell("mkdir limited")
     with folders.cluster.client() as client:
         client.quotas.set("/limited", stored_size=3 << 20)

@@ -1,4 +1,4 @@
-"""Do real programs find a mounted folder as good as a local disk?
+"""Real programs work on a mount as on a local disk.
 
 `MOUNT=all` runs each for minutes, and those that take long anyway.
 """
@@ -70,7 +70,7 @@ STRESS = """
     stress-ng --temp-path . --timeout ${SIZE}s --verify --rename 1 --dentry 1 --dentries 64 --dir 1 --seek 1 --hdd 1 \\
         --hdd-bytes 4m --chmod 1 --utime 1 --lockf 1 --flock 1 --symlink 1 --open 1 2>&1 | grep -E 'fail|error' || true
 """
-PROGRAMS = {  # name: what it does, what it prints, its size here and with MOUNT=all (0: it is left out)
+PROGRAMS = {  # name: script, expected output, default size and size with MOUNT=all (0: skipped)
     "git": (GIT, "c\n", 3, 300),
     "make": (MAKE, "1\n", 4, 100),
     "rsync": (RSYNC, "3\n", 10, 1000),
@@ -89,12 +89,12 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Folders]:
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_works_in_a_mounted_folder(folders: Folders, name: str) -> None:
+def test_a_program_works_on_a_mount(folders: Folders, name: str) -> None:
     script, expected, short, long = PROGRAMS[name]
     size = long if IS_LONG else short
     if not size:
         pytest.skip("the long variant; MOUNT=all runs it")
-    if name != "sqlite3" and shutil.which(name) is None:  # that one is a part of Python
+    if name != "sqlite3" and shutil.which(name) is None:  # sqlite3 is part of Python
         pytest.skip(f"{name} is not installed")
     place = folders.first / name
     place.mkdir()
@@ -102,7 +102,7 @@ def test_a_program_works_in_a_mounted_folder(folders: Folders, name: str) -> Non
     folders.shell(f"rm -r {name}")
 
 
-def test_random_operations_find_every_byte_where_it_was_put(folders: Folders) -> None:
+def test_random_operations_preserve_every_byte(folders: Folders) -> None:
     program = Path(__file__).parents[1] / "support" / "random_file_operations.py"
     count = "2000" if IS_LONG else "200"  # each commit costs this process a descriptor
     commands = [

@@ -1,6 +1,6 @@
-"""What programs see of open files that others here or elsewhere rename, delete, cut or make at the same moment.
+"""Open files under concurrent renames, deletions, truncations and failed commits, local and remote.
 
-The kernel is played by the test, which calls the handlers of requests, so nothing is mounted.
+The tests call the request handlers in place of the kernel, so nothing is mounted.
 """
 
 from __future__ import annotations
@@ -22,9 +22,7 @@ from tests.support.in_process.cluster import MemoryCluster
 __all__ = ["cluster", "here", "there"]  # fixtures
 
 
-def test_an_open_file_is_read_while_it_gets_another_name_or_none(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_read_succeeds_during_a_rename_or_unlink(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     look, handles = here.client.open, {}
     changes = {"named": k.Rename("named", k.ROOT, "renamed", 0), "unnamed": k.Unlink("unnamed")}
     for name in changes:
@@ -32,17 +30,17 @@ def test_an_open_file_is_read_while_it_gets_another_name_or_none(
         here.write(handles[name], b"abc")
         here.ask(k.Flush(handles[name]))
 
-    def slowly(path: str) -> Any:
+    def delayed(path: str) -> Any:
         here.ask(changes.pop(next(iter(changes))))
         return look(path)
 
-    monkeypatch.setattr(here.client, "open", slowly)
+    monkeypatch.setattr(here.client, "open", delayed)
     for handle in handles.values():
         assert here.ask(k.Read(handle, 0, 100)) == b"abc"
     assert not changes
 
 
-def test_a_file_that_was_cut_elsewhere_is_read_to_its_present_end(here: Machine, there: Machine) -> None:
+def test_a_read_stops_at_the_end_after_a_remote_truncation(here: Machine, there: Machine) -> None:
     _, handle = here.create("end")
     here.write(handle, b"0123456789")
     here.ask(k.Flush(handle))
@@ -50,19 +48,17 @@ def test_a_file_that_was_cut_elsewhere_is_read_to_its_present_end(here: Machine,
     assert here.ask(k.Read(handle, 0, 100)) == b"012"
 
 
-def test_a_file_is_cut_though_another_one_takes_its_name_meanwhile(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ftruncate_follows_a_concurrent_rename(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     node, look, changed = here.put("cut", b"abc"), here.client.lookup, []
     handle = here.open(node)
 
-    def slowly(path: str) -> Any:
+    def delayed(path: str) -> Any:
         if not changed:
             changed.append(here.ask(k.Rename("cut", k.ROOT, "cut.old", 0)))
             here.put("cut", b"new")
         return look(path)
 
-    monkeypatch.setattr(here.client, "lookup", slowly)
+    monkeypatch.setattr(here.client, "lookup", delayed)
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 1, 0, 0, 0, 0, 0), node)
     assert changed
     here.close(handle)
@@ -70,7 +66,7 @@ def test_a_file_is_cut_though_another_one_takes_its_name_meanwhile(
     assert here.client.read_file("/cut")[1] == b"new"
 
 
-def test_the_mode_and_times_of_an_open_file_that_was_deleted_can_be_set(here: Machine) -> None:
+def test_mode_and_times_of_a_deleted_open_file_can_be_set(here: Machine) -> None:
     node = here.put("nameless", b"abc")
     handle = here.open(node)
     here.ask(k.Unlink("nameless"))
@@ -80,16 +76,16 @@ def test_the_mode_and_times_of_an_open_file_that_was_deleted_can_be_set(here: Ma
     assert int.from_bytes(told[16 + 32 : 16 + 40], "little") == 7
 
 
-def test_nobody_opens_what_he_may_not_by_making_it(here: Machine) -> None:
+def test_o_creat_does_not_bypass_the_permission_check(here: Machine) -> None:
     here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), here.put("private", b"of root"))
     here.ask(k.MakeSymlink("link", "private"))
     for uid, name in (1000, "private"), (0, "link"):
-        with pytest.raises(errors.Conflict):  # then the kernel looks again
+        with pytest.raises(errors.Conflict):  # the kernel repeats the lookup
             here.filesystem.handlers[k.Create](HEADER._replace(uid=uid), k.Create(name, os.O_RDWR, 0o100644, 0))
     here.ask(k.Create("private", os.O_RDWR, 0o100644, 0))
 
 
-def test_who_writes_into_a_file_takes_its_privileges_also_when_it_was_deleted(here: Machine) -> None:
+def test_a_write_clears_setuid_even_on_a_deleted_file(here: Machine) -> None:
     for name in "named-suid", "deleted-suid":
         node = here.put(name, b"abc")
         here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o4755, 0, 0), node)
@@ -102,7 +98,7 @@ def test_who_writes_into_a_file_takes_its_privileges_also_when_it_was_deleted(he
     assert here.client.lookup("/named-suid").mode == 0o100755
 
 
-def test_old_pages_are_kept_for_nobody_until_the_kernel_has_dropped_them(here: Machine, there: Machine) -> None:
+def test_the_page_cache_is_not_trusted_until_the_kernel_has_dropped_old_pages(here: Machine, there: Machine) -> None:
     def opened(node: int) -> tuple[int, bool]:
         answer = here.ask(k.Open(os.O_RDONLY), node)
         return int.from_bytes(answer[:8], "little"), bool(answer[8] & k.OPEN_KEEP_CACHE)
@@ -115,12 +111,12 @@ def test_old_pages_are_kept_for_nobody_until_the_kernel_has_dropped_them(here: M
     there.close(there.open(there.look("paged")))
     first, is_kept = opened(node)
     assert not is_kept
-    assert not opened(node)[1], "the kernel may not have heard the first answer yet"
+    assert not opened(node)[1], "the kernel may not have processed the first reply yet"
     assert here.ask(k.Read(first, 0, 10)) == b"new"
     assert opened(node)[1]
 
 
-def test_who_cuts_a_file_takes_its_privileges(here: Machine) -> None:
+def test_truncation_clears_set_id_bits(here: Machine) -> None:
     node = here.put("cut-suid", b"abc")
 
     def mode() -> int:
@@ -139,7 +135,7 @@ def test_who_cuts_a_file_takes_its_privileges(here: Machine) -> None:
         assert mode() == here.client.lookup("/cut-suid").mode == 0o100755
 
 
-def test_an_open_file_that_others_have_moved_is_no_second_one(here: Machine, there: Machine) -> None:
+def test_a_remotely_renamed_open_file_keeps_its_node(here: Machine, there: Machine) -> None:
     node = here.put("before", b"one ")
     handle = here.open(node)
     here.write(handle, b"two ", 4)
@@ -168,7 +164,7 @@ def test_an_open_file_that_is_undeleted_keeps_its_node(here: Machine, there: Mac
     assert here.client.read_file("/is-back")[1] == b"new"
 
 
-def test_a_mode_that_could_not_be_set_with_a_line_is_set_later(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_chmod_behind_an_append_is_retried(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     node = here.put("mode-later", b"")
     handle = here.open(node, os.O_WRONLY | os.O_APPEND)
     here.write(handle, b"line")
@@ -186,7 +182,7 @@ def test_a_mode_that_could_not_be_set_with_a_line_is_set_later(here: Machine, mo
     wait_until(lambda: here.client.lookup("/mode-later").mode == 0o100600, 30, "the mode is set")
 
 
-def test_a_line_in_a_new_log_is_stored_though_the_log_stays_open(
+def test_an_append_is_committed_while_the_file_stays_open(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
@@ -196,7 +192,7 @@ def test_a_line_in_a_new_log_is_stored_though_the_log_stays_open(
     assert there.client.read_file("/new.log")[1] == b"line"
 
 
-def test_who_opens_a_file_that_was_restored_reads_it_though_another_program_has_it_open(here: Machine) -> None:
+def test_open_after_a_restore_reads_the_restored_file(here: Machine) -> None:
     here.ask(k.MakeDirectory("kept", 0o755, 0))
     made = here.ask(k.Create("f", os.O_RDWR, 0o100644, 0), here.look("kept"))
     node, handle = int.from_bytes(made[:8], "little"), int.from_bytes(made[-16:-8], "little")
@@ -213,9 +209,7 @@ def test_who_opens_a_file_that_was_restored_reads_it_though_another_program_has_
     assert here.ask(k.Read(handle, 0, 100)) == b"new and longer"
 
 
-def test_a_file_that_was_closed_with_async_is_stored_when_there_is_room_again(
-    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_async_commit_is_retried(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine(cluster, is_async=True)
     node, handle = machine.create("left")
     machine.write(handle, b"closed")
@@ -236,7 +230,9 @@ def test_a_file_that_was_closed_with_async_is_stored_when_there_is_room_again(
     machine.end()
 
 
-def test_a_file_is_replaced_only_by_one_that_is_stored(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rename_commits_the_source_before_it_replaces_the_target(
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     machine = Machine(cluster, is_async=True)
     machine.client.put(b"old", "/replaced")
     machine.look("replaced")
@@ -258,7 +254,7 @@ def test_a_file_is_replaced_only_by_one_that_is_stored(cluster: MemoryCluster, m
     machine.end()
 
 
-def test_who_syncs_a_directory_does_not_hear_of_the_quota_of_another_one(
+def test_fsync_of_a_directory_ignores_quota_errors_elsewhere(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine = Machine(cluster, is_async=True)
@@ -278,28 +274,28 @@ def test_who_syncs_a_directory_does_not_hear_of_the_quota_of_another_one(
     machine.end()
 
 
-def test_a_file_that_was_restored_is_not_the_open_one_that_was_moved_away(here: Machine, there: Machine) -> None:
+def test_a_restored_file_is_distinct_from_the_renamed_original(here: Machine, there: Machine) -> None:
     there.client.make_directory("/tidy")
     there.client.put(b"kept", "/tidy/plan")
     there.client.snapshots.create("/tidy", "s")
     there.client.rename("/tidy/plan", "/tidy/draft")
-    folder = here.look("tidy")
-    handle = here.open(int.from_bytes(here.ask(k.Lookup("draft"), folder)[:8], "little"))
+    directory_node = here.look("tidy")
+    handle = here.open(int.from_bytes(here.ask(k.Lookup("draft"), directory_node)[:8], "little"))
     there.client.snapshots.restore("/tidy", "s", "plan")
-    here.ask(k.Lookup("plan"), folder)
+    here.ask(k.Lookup("plan"), directory_node)
     here.write(handle, b"mine")
     here.close(handle)
     assert here.client.read_file("/tidy/plan")[1] == b"kept"
     assert here.client.read_file("/tidy/draft")[1] == b"mine"
 
 
-def test_what_is_stored_together_is_right_in_a_file_that_others_cut_meanwhile(
+def test_merged_writes_are_correct_after_a_remote_truncation(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, apply = here.put("cut-twice", b"." * 100), here.client.apply
     handle = here.open(node)
 
-    def slowly(*arguments: Any, **named: Any) -> Any:
+    def delayed(*arguments: Any, **named: Any) -> Any:
         monkeypatch.setattr(here.client, "apply", apply)
         there.ask(k.SetAttributes(k.SET_SIZE, 0, 50, 0, 0, 0, 0, 0), there.look("cut-twice"))
         here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 90, 0, 0, 0, 0, 0), node)
@@ -307,16 +303,14 @@ def test_what_is_stored_together_is_right_in_a_file_that_others_cut_meanwhile(
         here.write(handle, b"c", 80)
         return apply(*arguments, **named)
 
-    monkeypatch.setattr(here.client, "apply", slowly)
+    monkeypatch.setattr(here.client, "apply", delayed)
     here.write(handle, b"a")
     here.ask(k.Flush(handle))
     here.close(handle)
     assert here.client.read_file("/cut-twice")[1] == b"a.........b" + b"." * 39 + bytes(30) + b"c" + bytes(9)
 
 
-def test_what_is_lost_between_them_keeps_no_writes_from_being_stored(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unreadable_gap_does_not_block_a_commit(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("part-lost", b"." * 100))
 
     def fail(*_: Any) -> Any:
@@ -331,24 +325,24 @@ def test_what_is_lost_between_them_keeps_no_writes_from_being_stored(
 
 
 @pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_WRONLY, os.O_RDWR])
-def test_the_kernel_looks_again_for_a_file_that_others_have_deleted(here: Machine, there: Machine, flags: int) -> None:
+def test_open_of_a_remotely_deleted_name_is_retried(here: Machine, there: Machine, flags: int) -> None:
     node = here.put("deleted", b"abc")
     for _ in range(3):
         here.look("deleted")  # fetches the whole directory
     there.ask(k.Unlink("deleted"))
-    with pytest.raises(errors.Conflict):  # else who wants to make the file would hear that there is none
+    with pytest.raises(errors.Conflict):  # ENOENT would make O_CREAT fail
         here.open(node, flags)
     assert not here.look("deleted")
 
 
-def test_who_opens_a_name_gets_the_file_that_others_gave_it(here: Machine, there: Machine) -> None:
+def test_open_finds_the_file_that_took_the_name(here: Machine, there: Machine) -> None:
     for change in k.Unlink("given"), k.Rename("given", k.ROOT, "given.old", 0):
         node = here.put("given", b"old")
         handle = here.open(node, os.O_RDONLY)
         assert there.look("given")
         there.ask(change)
         there.put("given", b"new")
-        with pytest.raises(errors.Conflict):  # then the kernel looks again
+        with pytest.raises(errors.Conflict):  # the kernel repeats the lookup
             here.open(node, os.O_RDONLY)
         assert here.ask(k.Read(here.open(here.look("given"), os.O_RDONLY), 0, 10)) == b"new"
         assert here.ask(k.Read(handle, 0, 10)) == b"old"
@@ -361,13 +355,13 @@ def test_a_remotely_deleted_file_has_no_links(here: Machine, there: Machine) -> 
     wait_until(lambda: here.ask(k.GetAttributes(0, 0), node)[80:84] == bytes(4), 30, "the link count is 0")
 
 
-def test_a_directory_is_listed_though_others_delete_a_file_that_was_just_written(
+def test_readdir_survives_a_concurrent_write_and_delete(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.feed.ChangeFeed._changed", lambda *_: iter(()))  # it comes too late
+    monkeypatch.setattr("dfs.mount.feed.ChangeFeed._changed", lambda *_: iter(()))  # the feed is late
     node, list_page = here.put("listed", b"abc"), here.client.list_page
 
-    def slowly(*arguments: Any) -> Any:
+    def delayed(*arguments: Any) -> Any:
         reply = list_page(*arguments)
         handle = here.open(node)
         here.write(handle, b"new")
@@ -375,19 +369,19 @@ def test_a_directory_is_listed_though_others_delete_a_file_that_was_just_written
         there.client.delete("/listed")
         return reply
 
-    monkeypatch.setattr(here.client, "list_page", slowly)
+    monkeypatch.setattr(here.client, "list_page", delayed)
     directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")
     assert "listed" in dict(names(here.ask(k.ReadDirectory(directory, 0, 1 << 20, True))))
 
 
 @pytest.mark.parametrize("stored", [b"", b"0123456789"])
 @pytest.mark.parametrize("cut", [0, 4, 12])
-def test_what_unanswered_commits_stored_is_not_in_a_file_that_was_cut_since(
+def test_truncation_removes_the_data_of_unanswered_commits(
     here: Machine, monkeypatch: pytest.MonkeyPatch, stored: bytes, cut: int
 ) -> None:
     change = here.client._change
 
-    def unheard(*arguments: Any) -> Any:
+    def lose_reply(*arguments: Any) -> Any:
         change(*arguments)
         raise errors.DeadlineExceeded("no answer came")
 
@@ -398,7 +392,7 @@ def test_what_unanswered_commits_stored_is_not_in_a_file_that_was_cut_since(
         here.write(handle, b"a" * 20, 5)
         here.write(handle, b"a" * 20, 40)
         with monkeypatch.context() as patch:
-            patch.setattr(here.client, "_change", unheard)
+            patch.setattr(here.client, "_change", lose_reply)
             for _ in range(count):
                 with pytest.raises(errors.DeadlineExceeded):
                     here.ask(k.Flush(handle))
@@ -412,20 +406,20 @@ def test_what_unanswered_commits_stored_is_not_in_a_file_that_was_cut_since(
 @pytest.mark.parametrize("flags", [os.O_RDWR, os.O_WRONLY | os.O_APPEND])
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("happens", [True, False])
-def test_what_got_no_answer_is_stored_once_and_not_over_what_others_wrote_since(
+def test_an_unanswered_commit_is_applied_once_and_keeps_later_remote_writes(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch, flags: int, count: int, happens: bool
 ) -> None:
     name, is_line = f"once-{flags}-{count}-{happens}", bool(flags & os.O_APPEND)
     mine, other = here.open(here.put(name, b"......"), flags), there.open(there.look(name))
     here.write(mine, b"here", 0)
 
-    def unheard(message: Any, deadline: Any) -> Any:
+    def lose_reply(message: Any, deadline: Any) -> Any:
         if happens:
             here.client._masters.call_reporting_resends(message, deadline)
         raise errors.DeadlineExceeded("no answer came", may_have_happened="yes")
 
     with monkeypatch.context() as patch:
-        patch.setattr(here.client._calls, "send", here.handover.calls.wrap(unheard))
+        patch.setattr(here.client._calls, "send", here.handover.calls.wrap(lose_reply))
         for _ in range(count):
             with pytest.raises(errors.DeadlineExceeded):
                 here.ask(k.Flush(mine))
@@ -444,19 +438,17 @@ def test_what_got_no_answer_is_stored_once_and_not_over_what_others_wrote_since(
     assert here.client.read_file(f"/{name}")[1] == expected[happens, is_line]
 
 
-def test_attributes_that_come_after_a_commit_without_an_answer_are_set(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_attributes_set_after_an_unanswered_commit_are_applied(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     node, mine = here.create("mode-after-silence")
     here.write(mine, b"1")
     here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o640, 0, 0), node)
 
-    def unheard(message: Any, deadline: Any) -> Any:
+    def lose_reply(message: Any, deadline: Any) -> Any:
         here.client._masters.call_reporting_resends(message, deadline)
         raise errors.DeadlineExceeded("no answer came", may_have_happened="yes")
 
     with monkeypatch.context() as patch:
-        patch.setattr(here.client._calls, "send", here.handover.calls.wrap(unheard))
+        patch.setattr(here.client._calls, "send", here.handover.calls.wrap(lose_reply))
         with pytest.raises(errors.DeadlineExceeded):
             here.ask(k.Flush(mine))
     here.ask(k.SetAttributes(k.SET_MODE | k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0o600, 0, 0), node)
@@ -465,7 +457,7 @@ def test_attributes_that_come_after_a_commit_without_an_answer_are_set(
     assert (status.mode & 0o777, status.mtime_us) == (0o600, 7_000_000)
 
 
-def test_a_commit_that_failed_takes_nothing_from_others_who_made_the_file_as_long(
+def test_a_retried_commit_keeps_the_data_of_a_client_that_set_the_same_size(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handles = [(here, here.open(here.put("shared", b"")), b"here", 0)]
@@ -486,9 +478,7 @@ def test_a_commit_that_failed_takes_nothing_from_others_who_made_the_file_as_lon
     assert here.client.read_file("/shared")[1] == b"here".ljust(50, b"\0") + b"there".ljust(50, b"\0")
 
 
-def test_the_kernel_asks_for_a_size_that_lacks_what_others_appended_before_a_commit(
-    here: Machine, there: Machine
-) -> None:
+def test_the_kernel_refetches_the_size_after_a_concurrent_remote_append(here: Machine, there: Machine) -> None:
     node = here.put("appended", b"first\n")
     writing, appending = here.open(node), here.open(node, os.O_WRONLY | os.O_APPEND)
     here.write(appending, b"here\n")
@@ -503,9 +493,7 @@ def test_the_kernel_asks_for_a_size_that_lacks_what_others_appended_before_a_com
         here.close(handle)
 
 
-def test_a_directory_has_the_time_of_its_last_entry_also_when_it_is_looked_up_again(
-    here: Machine, there: Machine
-) -> None:
+def test_lookup_returns_the_current_mtime_of_a_directory(here: Machine, there: Machine) -> None:
     def is_right(machine: Machine) -> bool:
         entry = machine.ask(k.Lookup("timed"))
         seconds, nanoseconds = int.from_bytes(entry[72:80], "little"), int.from_bytes(entry[92:96], "little")
@@ -520,17 +508,17 @@ def test_a_directory_has_the_time_of_its_last_entry_also_when_it_is_looked_up_ag
     here.ask(k.MakeDirectory("entry", 0o755, 0), here.look("timed"))
     assert here.client.stat("/timed").mtime_us > before_us
     assert is_right(here)
-    wait_until(lambda: is_right(there), 10, "the change is heard of")
+    wait_until(lambda: is_right(there), 10, "the change feed has reported it")
 
 
-def test_a_stamp_that_is_emptied_again_has_a_new_time(here: Machine) -> None:
+def test_o_trunc_updates_the_mtime_of_an_empty_file(here: Machine) -> None:
     node = here.put("stamp", b"")
     here.client.utime("/stamp", ns=(0, 10**18))
     here.close(here.open(node, os.O_WRONLY | os.O_TRUNC))  # as `: > stamp` in a Makefile
     assert here.client.lookup("/stamp").mtime_us > 10**15
 
 
-def test_a_file_has_the_time_that_was_set_also_when_it_is_deleted(here: Machine) -> None:
+def test_an_explicit_mtime_survives_unlink(here: Machine) -> None:
     node, handle = here.create("timed-and-deleted")
     here.write(handle, b"1")
     here.ask(k.Fsync(handle))
@@ -541,7 +529,7 @@ def test_a_file_has_the_time_that_was_set_also_when_it_is_deleted(here: Machine)
     here.close(handle)
 
 
-def test_who_takes_a_folder_away_waits_until_all_is_stored(cluster: MemoryCluster) -> None:
+def test_unmount_waits_for_all_commits(cluster: MemoryCluster) -> None:
     machine = Machine(cluster, is_async=True)
     try:
         _, handle = machine.create("closed-last")
@@ -554,25 +542,25 @@ def test_who_takes_a_folder_away_waits_until_all_is_stored(cluster: MemoryCluste
         machine.end()
 
 
-def test_a_file_that_took_the_name_of_a_young_one_elsewhere_goes_to_the_trash(here: Machine) -> None:
+def test_a_file_that_replaced_a_young_one_goes_to_the_trash(here: Machine) -> None:
     here.put("replaced-elsewhere", b"young")
     with here.client.__class__(here.client.access, timeout_s=30) as another:
         another.put(b"the only copy", "/from-elsewhere")
         another.rename("/from-elsewhere", "/replaced-elsewhere", overwrite=True)
-        here.ask(k.Unlink("replaced-elsewhere"))  # before the kernel has heard of that
+        here.ask(k.Unlink("replaced-elsewhere"))  # before the change feed reports the rename
         another.undelete("/replaced-elsewhere")
         assert another.read_file("/replaced-elsewhere")[1] == b"the only copy"
 
 
 @pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_WRONLY | os.O_APPEND])
-def test_what_is_written_through_a_synchronous_file_is_stored_when_the_write_returns(here: Machine, flags: int) -> None:
+def test_an_o_dsync_write_is_committed_when_it_returns(here: Machine, flags: int) -> None:
     handle = here.open(here.create(f"journal-{flags}")[0], flags)
     here.ask(k.Write(handle, 0, memoryview(b"entry"), 0, flags | os.O_DSYNC))
     assert here.client.read_file(f"/journal-{flags}")[1] == b"entry"
     here.close(handle)
 
 
-def test_who_ceases_to_append_writes_where_he_wants(here: Machine) -> None:
+def test_clearing_o_append_restores_positional_writes(here: Machine) -> None:
     node = here.put("ceases", b"0123456789")
     handle = here.open(node, os.O_WRONLY | os.O_APPEND)
     here.ask(k.Write(handle, 2, memoryview(b"XY"), 0, os.O_WRONLY))  # after `fcntl` with F_SETFL
@@ -580,7 +568,7 @@ def test_who_ceases_to_append_writes_where_he_wants(here: Machine) -> None:
     assert here.client.read_file("/ceases")[1] == b"01XY456789"
 
 
-def test_two_machines_that_copy_onto_the_same_file_do_not_join_their_copies(
+def test_concurrent_copies_to_one_target_are_not_concatenated(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = b"ours" * 1000, b"theirs" * 1000
@@ -602,7 +590,7 @@ def test_two_machines_that_copy_onto_the_same_file_do_not_join_their_copies(
 
 
 @pytest.mark.parametrize("is_tried", [False, True])
-def test_what_a_program_writes_through_a_mapping_after_closing_is_stored_when_there_is_room_again(
+def test_a_failed_commit_of_a_mapping_is_retried_after_close(
     here: Machine, monkeypatch: pytest.MonkeyPatch, is_tried: bool
 ) -> None:
     name = f"mapped-{is_tried}"
@@ -626,20 +614,18 @@ def test_what_a_program_writes_through_a_mapping_after_closing_is_stored_when_th
     assert not here.filesystem._files._retrying
 
 
-def test_a_copy_without_an_answer_is_not_made_in_another_way_too(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unanswered_copy_does_not_fall_back_to_copying_bytes(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     source, (node, handle) = here.open(here.put("unanswered", b"bytes"), os.O_RDONLY), here.create("copied-once")
 
     def fail(*_: Any, **__: Any) -> Any:
         raise errors.DeadlineExceeded("no answer came", may_have_happened="yes")
 
     monkeypatch.setattr(here.client, "concat", fail)
-    with pytest.raises(errors.DeadlineExceeded):  # it may still happen, behind what the kernel would write
+    with pytest.raises(errors.DeadlineExceeded):  # it could still be applied after the kernel's own copy
         here.ask(k.CopyRange(source, 0, node, handle, 0, 1 << 30, 0))
 
 
-def test_old_kernels_write_through_the_pages_that_others_read(
+def test_old_kernels_write_through_the_page_cache(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def open_flags(flags: int) -> int:
@@ -653,17 +639,15 @@ def test_old_kernels_write_through_the_pages_that_others_read(
     monkeypatch.setattr(here.filesystem._files, "_has_direct_writes", False)
     assert not open_flags(os.O_WRONLY | os.O_APPEND) & k.OPEN_DIRECT_IO
     there.client.write_at("/paged-before", 0, b"others")
-    assert not open_flags(os.O_RDONLY) & k.OPEN_KEEP_CACHE, "it may have pages of what was written"
+    assert not open_flags(os.O_RDONLY) & k.OPEN_KEEP_CACHE, "the writes may have left pages in the cache"
 
 
 @pytest.mark.parametrize("is_above", [False, True])
-def test_an_open_file_is_stored_though_something_else_took_its_name_elsewhere(
-    here: Machine, there: Machine, is_above: bool
-) -> None:
+def test_a_commit_follows_a_file_whose_path_was_reused(here: Machine, there: Machine, is_above: bool) -> None:
     name = f"taken-{is_above}"
     there.client.put(b"old", f"/{name}/file", parents=True)
-    folder = here.look(name)
-    handle = here.open(int.from_bytes(here.ask(k.Lookup("file"), folder)[:8], "little"))
+    directory_node = here.look(name)
+    handle = here.open(int.from_bytes(here.ask(k.Lookup("file"), directory_node)[:8], "little"))
     there.client.rename(f"/{name}/file", f"/{name}-moved")
     if is_above:
         there.client.remove_directory(f"/{name}")
@@ -676,7 +660,7 @@ def test_an_open_file_is_stored_though_something_else_took_its_name_elsewhere(
 
 
 @pytest.mark.parametrize("taken_by", ["nothing", "a file", "a directory"])
-def test_a_log_is_read_on_though_its_name_went_to_something_else(
+def test_a_log_stays_readable_after_its_name_is_reused(
     here: Machine, there: Machine, taken_by: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = here.put("log", b"old")
@@ -687,7 +671,7 @@ def test_a_log_is_read_on_though_its_name_went_to_something_else(
         there.client.put(b"other", "/log")
     elif taken_by == "a directory":
         there.client.make_directory("/log")
-    monkeypatch.setattr(content, "ANSWER_AGE_MAX_S", -1.0)  # who reads the end asks where that is
+    monkeypatch.setattr(content, "ANSWER_AGE_MAX_S", -1.0)  # each read at the end fetches the size
     assert here.ask(k.Read(reader, 0, 100)) == b"old"
     for handle in (reader, writer):
         here.close(handle)
@@ -696,7 +680,7 @@ def test_a_log_is_read_on_though_its_name_went_to_something_else(
         there.client.delete("/log", recursive=True)
 
 
-def test_directories_that_hold_files_are_listed_with_their_attributes(here: Machine) -> None:
+def test_readdirplus_returns_the_attributes_of_a_nonempty_directory(here: Machine) -> None:
     here.client.put(b"content", "/filled/file", parents=True)  # a remote change would race with the listing
     here.filesystem._nodes.track(0.0)
     directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")

@@ -1,6 +1,6 @@
-"""What a mounted folder answers when requests meet: of several programs, several machines, and a cluster that fails.
+"""The mount's request handlers with concurrent processes, several mounts, and a failing cluster.
 
-The kernel is played by the test, which calls the handlers of requests, so nothing is mounted.
+The tests call the request handlers in place of the kernel, so nothing is mounted.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import os
 import stat
 import struct
 import threading
-import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -28,7 +28,7 @@ from dfs.mount.feed import ChangeFeed
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.nodes import Nodes
-from dfs.mount.open_files import has_descriptor
+from dfs.mount.open_files import SHUTDOWN_S, has_descriptor
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
@@ -38,7 +38,7 @@ CHUNK = 256 * 1024
 
 
 class Machine:
-    """A folder that is mounted, as the kernel of one machine sees it."""
+    """One mount, driven in place of its kernel."""
 
     def __init__(
         self,
@@ -51,8 +51,8 @@ class Machine:
     ) -> None:
         self.handover = HandoverState()
         self.client = MountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
-        self.told: list[bytes] = []  # notices to the kernel
-        notify = lambda parts: self.told.append(b"".join(parts))  # noqa: E731
+        self.notifications: list[bytes] = []  # notifications to the kernel
+        notify = lambda parts: self.notifications.append(b"".join(parts))  # noqa: E731
         self.filesystem = Filesystem(
             self.client,
             path,
@@ -67,11 +67,11 @@ class Machine:
         return b"".join(self.filesystem.handlers[type(body)](HEADER._replace(node=node), body))
 
     def look(self, name: str) -> int:
-        """Return the node of a name, 0 when there is none."""
+        """Look up a name in the root; return its node ID, or 0."""
         return int.from_bytes(self.ask(k.Lookup(name))[:8], "little")
 
     def create(self, name: str) -> tuple[int, int]:
-        """Make a file; return its node and a handle."""
+        """Create a file; return its node ID and a handle."""
         answer = self.ask(k.Create(name, os.O_RDWR | os.O_EXCL, 0o100644, 0))
         return int.from_bytes(answer[:8], "little"), int.from_bytes(answer[-16:-8], "little")
 
@@ -86,7 +86,9 @@ class Machine:
             return self.open(node, flags)
 
     def write(self, handle: int, data: bytes, offset: int = 0) -> None:
-        self.ask(k.Write(handle, offset, memoryview(data), 0, os.O_APPEND))  # it counts for what was opened so
+        self.ask(
+            k.Write(handle, offset, memoryview(data), 0, os.O_APPEND)
+        )  # effective only if the handle has O_APPEND too
 
     def close(self, handle: int) -> None:
         try:
@@ -95,7 +97,7 @@ class Machine:
             self.ask(k.Release(handle))
 
     def put(self, name: str, data: bytes) -> int:
-        """Make a file with a content; return its node."""
+        """Create, write and close a file; return its node ID."""
         node, handle = self.create(name)
         self.write(handle, data)
         self.close(handle)
@@ -126,7 +128,7 @@ def there(cluster: MemoryCluster) -> Iterator[Machine]:
     machine.end()
 
 
-def test_who_mounts_a_directory_that_is_missing_hears_how_to_make_it(here: Machine) -> None:
+def test_mounting_a_missing_directory_suggests_mkdir(here: Machine) -> None:
     with pytest.raises(
         errors.NotFound, match="'/missing' does not exist in the cluster; create it with `dfs mkdir -p`"
     ):
@@ -134,7 +136,7 @@ def test_who_mounts_a_directory_that_is_missing_hears_how_to_make_it(here: Machi
 
 
 def names(answer: bytes) -> list[tuple[str, int]]:
-    """Return names and nodes of a reply to a reading of a directory with attributes."""
+    """Return the names and node IDs in a READDIRPLUS reply."""
     found, start = [], 0
     while start < len(answer):
         (node,) = struct.unpack_from("<Q", answer, start)
@@ -145,7 +147,7 @@ def names(answer: bytes) -> list[tuple[str, int]]:
     return found
 
 
-def test_a_listing_that_is_read_on_takes_no_open_file_for_another(here: Machine) -> None:
+def test_a_stale_readdir_page_does_not_displace_an_open_file(here: Machine) -> None:
     for name in ("list-a", "list-b"):
         here.put(name, b"old")
     directory = int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little")
@@ -159,14 +161,12 @@ def test_a_listing_that_is_read_on_takes_no_open_file_for_another(here: Machine)
     assert here.client.read_file("/list-b")[1] == b"new"
 
 
-def test_an_answer_that_comes_late_takes_no_open_file_for_another(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_late_lookup_reply_does_not_displace_an_open_file(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     here.put("late", b"old")
     handles = []
     look = here.client.lookup
 
-    def slowly(path: str) -> Any:
+    def delayed(path: str) -> Any:
         status = look(path)
         if not handles:
             monkeypatch.setattr(here.client, "lookup", look)
@@ -176,23 +176,23 @@ def test_an_answer_that_comes_late_takes_no_open_file_for_another(
 
         return status
 
-    monkeypatch.setattr(here.client, "lookup", slowly)
+    monkeypatch.setattr(here.client, "lookup", delayed)
     here.look("late")
     here.write(handles[0], b"new")
     here.close(handles[0])
     assert here.client.read_file("/late")[1] == b"new"
 
 
-def test_a_file_that_was_deleted_meanwhile_is_not_listed_again(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_late_listing_does_not_resurrect_a_deleted_name(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     here.put("gone", b"")
     list_page = here.client.list_page
 
-    def slowly(path: str, after: str) -> Any:
+    def delayed(path: str, after: str) -> Any:
         reply = list_page(path, after)
         here.ask(k.Unlink("gone"))
         return reply
 
-    monkeypatch.setattr(here.client, "list_page", slowly)
+    monkeypatch.setattr(here.client, "list_page", delayed)
     monkeypatch.setattr(dfs.mount.names, "LOOKUPS_WITHIN_S", 60.0)
     here.look("one")
     here.look("two")  # fetches the directory whole
@@ -200,24 +200,24 @@ def test_a_file_that_was_deleted_meanwhile_is_not_listed_again(here: Machine, mo
     assert here.look("gone") == 0
 
 
-def test_what_others_append_between_two_commits_stays(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_remote_append_between_two_commits_is_preserved(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("grown", b"0123456789"))
     apply = here.client.apply
 
-    def slowly(*arguments: Any, **named: Any) -> Any:
+    def delayed(*arguments: Any, **named: Any) -> Any:
         monkeypatch.setattr(here.client, "apply", apply)
         here.client.append(b" and more", "/grown")
-        here.write(handle, b"y", 1)  # while the first change is on its way
+        here.write(handle, b"y", 1)  # while the first commit is in flight
         return apply(*arguments, **named)
 
     here.write(handle, b"x", 0)
-    monkeypatch.setattr(here.client, "apply", slowly)
+    monkeypatch.setattr(here.client, "apply", delayed)
     here.ask(k.Flush(handle))
     here.close(handle)
     assert here.client.read_file("/grown")[1] == b"xy23456789 and more"
 
 
-def test_a_file_that_took_the_name_elsewhere_is_not_cut(here: Machine) -> None:
+def test_a_truncation_does_not_reach_the_file_that_took_the_name(here: Machine) -> None:
     handle = here.open(here.put("taken", b"0123456789"))
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 3, 0, 0, 0, 0, 0))
     here.client.put(b"a file of somebody else", "/taken.new")
@@ -226,7 +226,7 @@ def test_a_file_that_took_the_name_elsewhere_is_not_cut(here: Machine) -> None:
     assert here.client.read_file("/taken")[1] == b"a file of somebody else"
 
 
-def test_an_open_file_is_found_where_its_directory_went_though_another_one_took_the_name(here: Machine) -> None:
+def test_a_commit_follows_a_renamed_directory(here: Machine) -> None:
     here.client.make_directory("/job")
     answer = here.ask(k.Create("file", os.O_RDWR, 0o100644, 0), here.look("job"))
     handle = int.from_bytes(answer[-16:-8], "little")
@@ -239,13 +239,13 @@ def test_an_open_file_is_found_where_its_directory_went_though_another_one_took_
     assert here.client.read_file("/job/file")[1] == b"another file"
 
 
-def test_two_handles_that_close_at_once_lose_nothing(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is written through a mapping may come after `close`; then only the release is left to commit it."""
+def test_concurrent_releases_lose_no_data(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A mapping can write after `close`, so that only RELEASE commits the data."""
     node = here.put("both", b"old")
     first, second = here.open(node), here.open(node)
     commit, began = Content.commit_quietly, threading.Event()
 
-    def slowly(content: Content) -> Any:
+    def delayed(content: Content) -> Any:
         monkeypatch.setattr(Content, "commit_quietly", commit)
         done = commit(content)
         third = here.open(node)
@@ -256,37 +256,38 @@ def test_two_handles_that_close_at_once_lose_nothing(here: Machine, monkeypatch:
 
     here.write(first, b"now")
     here.ask(k.Release(first))
-    monkeypatch.setattr(Content, "commit_quietly", slowly)
+    monkeypatch.setattr(Content, "commit_quietly", delayed)
     here.ask(k.Release(second))
     assert began.is_set()
     assert here.client.read_file("/both")[1] == b"new"
 
 
-def test_the_end_waits_for_a_file_that_is_being_closed(
+def test_shutdown_waits_for_a_running_release(
     cluster: MemoryCluster, here: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine = Machine(cluster)
     handle = machine.open(machine.put("last", b"old"))
     apply, began, go_on = machine.client.apply, threading.Event(), threading.Event()
 
-    def slowly(*arguments: Any, **named: Any) -> Any:
+    def delayed(*arguments: Any, **named: Any) -> Any:
         began.set()
         go_on.wait(30)
         return apply(*arguments, **named)
 
-    monkeypatch.setattr(machine.client, "apply", slowly)
+    monkeypatch.setattr(machine.client, "apply", delayed)
     machine.write(handle, b"new")
     closing = threading.Thread(target=machine.ask, args=(k.Release(handle),))
     closing.start()
     assert began.wait(30)
-    threading.Timer(0.2, go_on.set).start()
+    commit = Content.commit_quietly
+    monkeypatch.setattr(Content, "commit_quietly", lambda content: go_on.set() or commit(content))  # by the shutdown
     machine.filesystem.close()
     assert here.client.read_file("/last")[1] == b"new"
     closing.join()
     machine.end()
 
 
-def test_a_line_that_was_refused_is_not_appended_later(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_append_is_not_applied_later(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("log", b""), os.O_WRONLY | os.O_APPEND)
     append, line = here.client.append_to, b"x" * (1 << 20)
 
@@ -306,7 +307,7 @@ def test_a_line_that_was_refused_is_not_appended_later(here: Machine, monkeypatc
     assert here.client.lookup("/log").size == taken * len(line)
 
 
-def test_each_program_hears_that_its_line_may_be_lost(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_handle_reports_an_append_with_an_unknown_outcome(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     node = here.put("lines", b"")
     handles = [here.open(node, os.O_WRONLY | os.O_APPEND) for _ in range(2)]
 
@@ -320,10 +321,10 @@ def test_each_program_hears_that_its_line_may_be_lost(here: Machine, monkeypatch
         with pytest.raises(errors.DeadlineExceeded):
             here.ask(k.Fsync(handle))
     for handle in handles:
-        here.close(handle)  # once is enough
+        here.close(handle)  # the error is reported only once
 
 
-def test_what_was_appended_to_a_file_is_read_after_it_was_deleted(here: Machine) -> None:
+def test_appends_to_a_deleted_file_are_readable(here: Machine) -> None:
     node = here.put("deleted", b"one ")
     reader, writer = here.open(node), here.open(node, os.O_WRONLY | os.O_APPEND)
     here.write(writer, b"two ")
@@ -332,9 +333,7 @@ def test_what_was_appended_to_a_file_is_read_after_it_was_deleted(here: Machine)
     assert here.ask(k.Read(reader, 0, 100)) == b"one two three"
 
 
-def test_a_directory_that_is_read_again_from_its_beginning_is_whole(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rewinddir_returns_all_current_entries(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     node = int.from_bytes(here.ask(k.MakeDirectory("many", 0o755, 0))[:8], "little")
     list_page = here.client.list_page
 
@@ -358,13 +357,13 @@ def test_a_directory_that_is_read_again_from_its_beginning_is_whole(
     assert listed() == list("abcdef")
 
 
-def test_names_that_are_asked_for_in_order_are_fetched_together(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookups_in_sorted_order_are_batched(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     wanted = [f"name-{number:03d}" for number in range(100)]
     here.client.put_many({f"/{name}": b"x" for name in wanted})
     list_page, asked = here.client.list_page, []
 
     def short(path: str, after: str) -> Any:
-        """Tell 20 entries at once."""
+        """Return at most 20 entries per page."""
         asked.append(after)
         reply = list_page(path, after)
         return structs.replace(reply, entries=reply.entries[:20], has_more=len(reply.entries) > 20)
@@ -379,33 +378,31 @@ def test_names_that_are_asked_for_in_order_are_fetched_together(here: Machine, m
     assert len(asked) < 20
 
 
-def test_a_file_that_is_made_costs_no_question(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = int.from_bytes(here.ask(k.MakeDirectory("made", 0o755, 0))[:8], "little")
+def test_creating_a_file_needs_no_read_request(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory_node = int.from_bytes(here.ask(k.MakeDirectory("made", 0o755, 0))[:8], "little")
     monkeypatch.setattr(Nodes, "is_current", lambda _nodes, asked_s: asked_s > 0)
     monkeypatch.setattr(dfs.mount.names, "LOOKUPS_WITHIN_S", 60.0)
-    here.ask(k.GetAttributes(0, 0), folder)
-    here.ask(k.Lookup("one"), folder)
-    here.ask(k.Lookup("two"), folder)  # fetches the directory whole
-    monkeypatch.setattr(here.client, "lookup", None)  # no call to it can succeed
+    here.ask(k.GetAttributes(0, 0), directory_node)
+    here.ask(k.Lookup("one"), directory_node)
+    here.ask(k.Lookup("two"), directory_node)  # fetches the directory whole
+    monkeypatch.setattr(here.client, "lookup", None)  # any call now fails
     monkeypatch.setattr(here.client, "list_page", None)
     monkeypatch.setattr(here.client, "xattrs", None)
     for name in ("one", "two"):
-        assert here.ask(k.Lookup(name), folder)[:8] == bytes(8)
-        made = here.ask(k.Create(name, os.O_RDWR | os.O_EXCL, 0o100644, 0), folder)
+        assert here.ask(k.Lookup(name), directory_node)[:8] == bytes(8)
+        made = here.ask(k.Create(name, os.O_RDWR | os.O_EXCL, 0o100644, 0), directory_node)
         node, handle = (int.from_bytes(part, "little") for part in (made[:8], made[-16:-8]))
         with pytest.raises(OSError, match="No data"):
             here.ask(k.GetXattr("security.capability", 0), node)
         here.write(handle, b"x")
         here.close(handle)
-    told = here.ask(k.GetAttributes(0, 0), folder)
+    told = here.ask(k.GetAttributes(0, 0), directory_node)
     monkeypatch.undo()
     seconds, rest_ns = struct.unpack_from("<Q", told, 48)[0], struct.unpack_from("<I", told, 68)[0]
     assert here.client.lookup("/made").mtime_us == seconds * 10**6 + rest_ns // 1000
 
 
-def test_an_emptied_file_is_empty_for_all_when_its_only_descriptor_is_closed(
-    here: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_closing_the_last_descriptor_commits_a_truncation(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     node = here.put("emptied", b"old")
     with open("/proc/self/status", "rb"):  # noqa: PTH123 - a descriptor with a name
         assert has_descriptor(os.getpid(), "status")
@@ -419,7 +416,7 @@ def test_an_emptied_file_is_empty_for_all_when_its_only_descriptor_is_closed(
         here.close(handle)
 
 
-def test_attributes_of_an_open_file_are_seen_while_it_is_written(here: Machine) -> None:
+def test_getattr_of_a_dirty_file_shows_an_earlier_chmod(here: Machine) -> None:
     node = here.put("mode", b"old")
     handle = here.open(node)
     here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), node)
@@ -447,24 +444,28 @@ def test_with_async_only_fsync_waits_for_the_commit(cluster: MemoryCluster) -> N
         machine.end()
 
 
-def test_the_kernel_hears_what_others_change(cluster: MemoryCluster, there: Machine) -> None:
-    here, notices = Machine(cluster, features=k.WANTED & ~k.Feature.HAS_EXPIRE_ONLY), list[bytes]()
-    feed = ChangeFeed(here.client, here.filesystem._nodes, lambda parts: notices.append(b"".join(parts)))
+def test_remote_changes_invalidate_the_kernel_caches(cluster: MemoryCluster, there: Machine) -> None:
+    here, notifications = Machine(cluster, features=k.WANTED & ~k.Feature.HAS_EXPIRE_ONLY), list[bytes]()
+    feed = ChangeFeed(here.client, here.filesystem._nodes, lambda parts: notifications.append(b"".join(parts)))
 
     def poll() -> None:
-        notices.clear()
-        while not notices:
+        notifications.clear()
+        while not notifications:
             feed.poll()
 
     try:
         feed.poll()
-        folder = int.from_bytes(here.ask(k.MakeDirectory("heard", 0o755, 0))[:8], "little")
-        assert here.ask(k.Lookup("theirs"), folder)[:8] == bytes(8)
+        directory_node = int.from_bytes(here.ask(k.MakeDirectory("heard", 0o755, 0))[:8], "little")
+        assert here.ask(k.Lookup("theirs"), directory_node)[:8] == bytes(8)
         made = there.ask(k.Create("theirs", os.O_RDWR, 0o100644, 0), there.look("heard"))
         poll()
-        wait_until(lambda: any(b"theirs" in notice for notice in notices), 30, "it may have kept that there is none")
-        found = here.ask(k.Lookup("theirs"), folder)
-        assert int.from_bytes(found[16:24], "little") > 1, "kept for long"
+        wait_until(
+            lambda: any(b"theirs" in notification for notification in notifications),
+            30,
+            "the negative dentry is invalidated",
+        )
+        found = here.ask(k.Lookup("theirs"), directory_node)
+        assert int.from_bytes(found[16:24], "little") > 1, "a long entry timeout"
         there.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), int.from_bytes(made[:8], "little"))
         poll()
         told = here.ask(k.GetAttributes(0, 0), int.from_bytes(found[:8], "little"))
@@ -473,7 +474,7 @@ def test_the_kernel_hears_what_others_change(cluster: MemoryCluster, there: Mach
         here.end()
 
 
-def test_two_machines_that_write_parts_of_a_new_file_both_keep_theirs(here: Machine, there: Machine) -> None:
+def test_disjoint_writes_from_two_mounts_are_both_preserved(here: Machine, there: Machine) -> None:
     for size in (0, 3):
         name = f"parts-{size}"
         first = here.open(here.put(name, b"x" * size))
@@ -485,7 +486,7 @@ def test_two_machines_that_write_parts_of_a_new_file_both_keep_theirs(here: Mach
         assert here.client.read_file(f"/{name}")[1] == b"a" * 10 + bytes(5) + b"b" * 10
 
 
-def test_a_file_that_grew_elsewhere_is_cut(here: Machine, there: Machine) -> None:
+def test_ftruncate_removes_data_that_was_appended_remotely(here: Machine, there: Machine) -> None:
     node = here.put("cut", b"")
     there.client.append(b"0123456789", "/cut")
     handle = here.open(node, os.O_WRONLY | os.O_APPEND)
@@ -494,7 +495,7 @@ def test_a_file_that_grew_elsewhere_is_cut(here: Machine, there: Machine) -> Non
     assert here.client.lookup("/cut").size == 0
 
 
-def test_a_device_is_kept_with_its_number(here: Machine, there: Machine) -> None:
+def test_a_device_node_keeps_its_number(here: Machine, there: Machine) -> None:
     number = os.makedev(8, 300)
     here.ask(k.MakeNode("disk", 0o060640, number, 0o022))
     told = there.ask(k.Lookup("disk"))
@@ -503,14 +504,14 @@ def test_a_device_is_kept_with_its_number(here: Machine, there: Machine) -> None
     here.ask(k.Unlink("disk"))
 
 
-def test_a_time_of_access_that_was_set_is_told(here: Machine) -> None:
+def test_an_explicit_atime_is_reported(here: Machine) -> None:
     node = here.put("read", b"")
     here.ask(k.SetAttributes(k.SET_ATIME, 0, 0, 7 * 10**9 + 5, 0, 0, 0, 0), node)
     told = here.ask(k.GetAttributes(0, 0), node)
     assert struct.unpack_from("<Q16xI", told, 16 + 24) == (7, 5)
 
 
-def test_a_path_that_is_too_long_is_refused_as_such(here: Machine) -> None:
+def test_an_overlong_path_gives_enametoolong(here: Machine) -> None:
     node = k.ROOT
     for _ in range(16):
         node = int.from_bytes(here.ask(k.MakeDirectory("d" * 250, 0o755, 0), node)[:8], "little")
@@ -519,14 +520,14 @@ def test_a_path_that_is_too_long_is_refused_as_such(here: Machine) -> None:
     assert error_number(raised.value) == errno.ENAMETOOLONG
 
 
-def test_a_new_owner_takes_the_privileges_from_all_but_directories(here: Machine) -> None:
+def test_chown_clears_set_id_bits_of_non_directories(here: Machine) -> None:
     for name, kind, left in ("pipe", stat.S_IFIFO, 0o555), ("plain", stat.S_IFREG, 0o555):
         answer = here.ask(k.MakeNode(name, kind | 0o6555, 0, 0))
         changed = here.ask(k.SetAttributes(k.SET_UID, 0, 0, 0, 0, 0, 7, 0), int.from_bytes(answer[:8], "little"))
         assert struct.unpack_from("<I4xI", changed, 16 + 60) == (kind | left, 7)
 
 
-def test_what_is_made_in_a_directory_takes_over_its_access_control_list(here: Machine) -> None:
+def test_new_entries_inherit_the_default_acl(here: Machine) -> None:
     def listed(owner: int, user: int, group: int, mask: int, others: int) -> bytes:
         rest = 0xFFFFFFFF
         entries = (1, owner, rest), (2, user, 1000), (4, group, rest), (16, mask, rest), (32, others, rest)
@@ -535,12 +536,12 @@ def test_what_is_made_in_a_directory_takes_over_its_access_control_list(here: Ma
     def mode(node: int) -> int:
         return int(struct.unpack_from("<I", here.ask(k.GetAttributes(0, 0), node), 16 + 60)[0]) & 0o7777
 
-    folder = int.from_bytes(here.ask(k.MakeDirectory("shared", 0o755, 0))[:8], "little")
-    here.ask(k.SetXattr(acl.DEFAULT, listed(7, 6, 5, 7, 0), 0), folder)
-    file = int.from_bytes(here.ask(k.MakeNode("f", 0o100666, 0, 0o077), folder)[:8], "little")
-    assert mode(file) == 0o660, "of the mask of the creator nothing is left"
+    directory_node = int.from_bytes(here.ask(k.MakeDirectory("shared", 0o755, 0))[:8], "little")
+    here.ask(k.SetXattr(acl.DEFAULT, listed(7, 6, 5, 7, 0), 0), directory_node)
+    file = int.from_bytes(here.ask(k.MakeNode("f", 0o100666, 0, 0o077), directory_node)[:8], "little")
+    assert mode(file) == 0o660, "the umask is ignored"
     assert here.ask(k.GetXattr(acl.ACCESS, 100), file) == listed(6, 6, 5, 6, 0)
-    inner = int.from_bytes(here.ask(k.MakeDirectory("d", 0o700, 0), folder)[:8], "little")
+    inner = int.from_bytes(here.ask(k.MakeDirectory("d", 0o700, 0), directory_node)[:8], "little")
     assert here.ask(k.GetXattr(acl.DEFAULT, 100), inner) == listed(7, 6, 5, 7, 0)
     here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o604, 0, 0), file)
     assert here.ask(k.GetXattr(acl.ACCESS, 100), file) == listed(6, 6, 5, 0, 4)
@@ -555,7 +556,7 @@ def test_what_is_made_in_a_directory_takes_over_its_access_control_list(here: Ma
         here.ask(k.GetXattr(acl.ACCESS, 100), file)
 
 
-def test_a_whole_file_is_copied_without_moving_a_byte(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copy_file_range_of_a_whole_file_shares_its_chunks(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     source, (node, handle) = here.open(here.put("original", bytes(range(256)) * 2000), os.O_RDONLY), here.create("copy")
     with monkeypatch.context() as patched:
         for name in "open", "apply", "append":
@@ -574,7 +575,7 @@ def test_a_whole_file_is_copied_without_moving_a_byte(here: Machine, monkeypatch
     here.close(source)
 
 
-def test_what_was_changed_here_is_told_without_asking(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_changes_update_the_cached_attributes(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     def told(node: int) -> tuple[int, int]:
         answer = here.ask(k.GetAttributes(0, 0), node)
         return struct.unpack_from("<Q", answer, 16 + 8)[0], struct.unpack_from("<I", answer, 16 + 60)[0] & 0o7777
@@ -590,10 +591,8 @@ def test_what_was_changed_here_is_told_without_asking(here: Machine, monkeypatch
     assert told(node) == (5, 0o755)
 
 
-def test_who_locks_a_file_sees_what_others_have_written(
-    here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dfs.mount.feed.ChangeFeed, "_changed", lambda *_: iter(()))  # they come too late
+def test_acquiring_a_lock_revalidates_the_file(here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dfs.mount.feed.ChangeFeed, "_changed", lambda *_: iter(()))  # the feed is late
     node = here.put("counted", b"1")
     handle, other = here.open(node), there.open(there.look("counted"))
     monkeypatch.setattr(Nodes, "is_current", lambda _nodes, asked_s: asked_s > 0)
@@ -604,21 +603,21 @@ def test_who_locks_a_file_sees_what_others_have_written(
     there.ask(lock._replace(kind=k.UNLOCKED), there.look("counted"))
     here.filesystem.handlers[k.SetLock](HEADER._replace(node=node, unique=8), lock._replace(handle=handle))
     locked = b"".join(k.reply(8))
-    wait_until(lambda: locked in here.told, 30, "it is locked")
-    assert b"".join(k.invalidate_inode(node, with_pages=True)) in here.told[: here.told.index(locked)]
+    wait_until(lambda: locked in here.notifications, 30, "it is locked")
+    assert b"".join(k.invalidate_inode(node, with_pages=True)) in here.notifications[: here.notifications.index(locked)]
     assert here.ask(k.GetAttributes(0, 0), node)[24] == 2
     assert here.ask(k.Read(handle, 0, 10)) == b"23"
     here.close(handle)
     there.close(other)
 
 
-def test_an_extended_attribute_that_is_too_large_is_refused_as_on_a_local_disk(here: Machine) -> None:
+def test_an_oversized_xattr_gives_enospc(here: Machine) -> None:
     node = here.put("described", b"")
     with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
         here.ask(k.SetXattr("user.novel", bytes(60_000), 0), node)
 
 
-def test_small_files_cost_the_masters_few_calls(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_files_need_few_requests(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
 
     def counted(kind: str, call: Any) -> None:
@@ -641,14 +640,14 @@ def test_small_files_cost_the_masters_few_calls(here: Machine, monkeypatch: pyte
     assert len(calls) < 10
 
 
-def test_an_open_file_that_was_deleted_has_no_names(here: Machine) -> None:
+def test_a_deleted_open_file_has_link_count_zero(here: Machine) -> None:
     node, handle = here.create("gone")
     here.ask(k.Unlink("gone"))
     assert struct.unpack_from("<I", here.ask(k.GetAttributes(0, handle), node), 16 + 64) == (0,)
     here.close(handle)
 
 
-def test_only_files_that_were_made_here_a_moment_ago_pass_the_trash_by(here: Machine) -> None:
+def test_only_young_local_files_skip_the_trash(here: Machine) -> None:
     here.put("object.o", b"mine")
     here.client.put(b"theirs", "/photo")
     here.look("photo")
@@ -659,7 +658,7 @@ def test_only_files_that_were_made_here_a_moment_ago_pass_the_trash_by(here: Mac
     assert "/object.o" not in kept
 
 
-def test_a_listing_that_nobody_waits_for_any_more_keeps_no_nodes(here: Machine) -> None:
+def test_an_undelivered_readdirplus_reply_leaks_no_nodes(here: Machine) -> None:
     here.client.put(b"", "/listed")
     count = len(here.filesystem._nodes)
     listing = k.ReadDirectory(int.from_bytes(here.ask(k.OpenDirectory(0))[:8], "little"), 0, 1 << 16, True)
@@ -669,7 +668,7 @@ def test_a_listing_that_nobody_waits_for_any_more_keeps_no_nodes(here: Machine) 
     assert len(here.filesystem._nodes) == count
 
 
-def test_a_commit_that_failed_half_is_made_whole_by_the_next(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("half", b"0123456789"))
     write, calls = here.client._write_region, []
 
@@ -692,7 +691,7 @@ def test_a_commit_that_failed_half_is_made_whole_by_the_next(here: Machine, monk
     assert here.client.read_file("/half")[1] == b"0a2e456bcd"
 
 
-def test_writes_that_lie_close_are_stored_by_one_call(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     content, handle = bytearray(200_000), here.open(here.put("scattered", bytes(200_000)))
     write, joined, calls = here.client._write, here.client._merge_regions, []
 
@@ -718,36 +717,36 @@ def test_writes_that_lie_close_are_stored_by_one_call(here: Machine, monkeypatch
     here.close(handle)
 
 
-def test_a_folder_ends_in_time_while_the_cluster_is_away(
+def test_shutdown_is_bounded_while_the_cluster_is_unreachable(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    machine, tried = Machine(cluster), []
+    machine, tried, skipped_s = Machine(cluster), [], list[float]()
     for number in range(12):
         machine.write(machine.create(f"away-{number}")[1], b"x")
 
     def fail(path: str, *_: Any, **__: Any) -> Any:
         tried.append(path)
-        time.sleep(0.2)
+        skipped_s.append(SHUTDOWN_S)  # each attempt uses up the whole time limit
         raise errors.DeadlineExceeded("no answer")
 
     monkeypatch.setattr(machine.client, "apply", fail)
-    monkeypatch.setattr("dfs.mount.open_files.SHUTDOWN_S", 0.1)
+    monkeypatch.setattr("dfs.mount.open_files.time", SimpleNamespace(monotonic=lambda: sum(skipped_s)))
     machine.end()
     assert 0 < len(tried) < 12
     assert len(tried) == len(set(tried))
 
 
-def test_commits_that_are_due_do_not_pile_up_while_the_cluster_is_away(
+def test_background_commits_do_not_pile_up_while_the_cluster_is_unreachable(
     here: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handles = [here.create(f"due-{number}")[1] for number in range(6)]
     apply, go_on = here.client.apply, threading.Event()
 
-    def slowly(*arguments: Any, **named: Any) -> Any:
+    def delayed(*arguments: Any, **named: Any) -> Any:
         go_on.wait(30)
         return apply(*arguments, **named)
 
-    monkeypatch.setattr(here.client, "apply", slowly)
+    monkeypatch.setattr(here.client, "apply", delayed)
     monkeypatch.setattr("dfs.mount.content.COMMIT_AFTER_S", 0.0)
     for handle in handles:
         here.write(handle, b"x")
@@ -760,17 +759,17 @@ def test_commits_that_are_due_do_not_pile_up_while_the_cluster_is_away(
 
 
 @pytest.fixture
-def at_hand(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the bytes of a file come with its status, as they do where three masters keep them."""
+def inline_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a file's data arrive with its status, as it does for an inline file."""
     monkeypatch.setattr("dfs.mount.content.bytes_at_hand", lambda file: memoryview(file.read_at(0, file.size)))
 
 
-@pytest.mark.usefixtures("at_hand")
-def test_the_kernel_gets_a_very_small_file_when_it_is_opened_first(here: Machine, there: Machine) -> None:
+@pytest.mark.usefixtures("inline_data")
+def test_the_first_open_prefills_the_page_cache_with_inline_data(here: Machine, there: Machine) -> None:
     there.put("tiny", b"abc")
     node = here.look("tiny")
     assert here.ask(k.Open(os.O_RDONLY), node)[8] & k.OPEN_KEEP_CACHE
-    assert here.told.count(b"".join(k.store(node, b"abc"))) == 1
+    assert here.notifications.count(b"".join(k.store(node, b"abc"))) == 1
     there.put("tiny.new", b"abcd")
     there.ask(k.Rename("tiny.new", k.ROOT, "tiny", 0))
     node = here.look("tiny")
@@ -780,37 +779,22 @@ def test_the_kernel_gets_a_very_small_file_when_it_is_opened_first(here: Machine
     assert not here.ask(k.Open(os.O_RDONLY), node)[8] & k.OPEN_KEEP_CACHE, "its pages are of an older version"
 
 
-@pytest.mark.usefixtures("at_hand")
-def test_nobody_writes_into_a_file_while_the_kernel_gets_its_bytes(
+@pytest.mark.usefixtures("inline_data")
+def test_no_write_overlaps_the_prefill_of_the_page_cache(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there.put("given", b"abc")
-    node, done = here.look("given"), []
-
-    def write() -> None:
-        here.write(here.open(node, os.O_WRONLY), b"new")
-        done.append("written")
-
-    writer = threading.Thread(target=write)
-
-    def notify(_notice: Any) -> None:
-        if not writer.ident:
-            writer.start()
-            writer.join(0.3)
-            done.append("given")
-
-    monkeypatch.setattr(here.filesystem._files, "_notify", notify)
+    files, is_locked = here.filesystem._files, list[bool]()
+    node = here.look("given")
+    monkeypatch.setattr(files, "_notify", lambda _notification: is_locked.append(files._lock.locked()))
     here.open(node, os.O_RDONLY)
-    writer.join()
-    assert done == ["given", "written"], "or who reads then would get the older bytes"
+    assert is_locked == [True], "a writer needs this lock to open the file"
 
 
-def test_the_kernel_asks_each_time_for_the_size_of_a_file_that_others_changed_and_of_no_other(
-    here: Machine, there: Machine
-) -> None:
+def test_attribute_caching_stops_only_for_a_remotely_changed_file(here: Machine, there: Machine) -> None:
     node = here.put("told", b"here")
     handle = here.open(node, os.O_RDONLY)
-    assert not here.filesystem._nodes.is_uncached(node), "the kernel knows what was written through it"
+    assert not here.filesystem._nodes.is_uncached(node), "the kernel tracks its own writes"
     here.close(handle)
     writing = there.open(there.look("told"), os.O_WRONLY)
     there.write(writing, b"there")

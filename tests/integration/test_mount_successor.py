@@ -1,7 +1,7 @@
-"""A server that follows one which was killed answers as that one would have, wherever it was interrupted.
+"""A daemon that takes over after a crash behaves like its predecessor, wherever that one was interrupted.
 
-The kernel is played by the test. Servers die at each change of the memory that outlives them: they go no further, and
-the next one begins with a copy of it.
+The tests call the request handlers in place of the kernel. They kill a daemon at each update of the handover state, and
+start its successor from a copy of that state.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ HEADER = k.Header(0, 0, 0, k.ROOT, 0, 0, 0)
 
 
 class Killed(BaseException):
-    """Nothing catches it."""
+    """Simulates SIGKILL: no handler catches it."""
 
 
 class Server:
-    """One server of a folder; `left` is the memory that it left when it died."""
+    """One mount daemon. `left` is the descriptor of the handover state at its simulated death."""
 
     def __init__(self, cluster: MemoryCluster, memory: int | None = None, *, is_async: bool = False) -> None:
         self.cluster = cluster
-        self.told: list[bytes] = []  # notices to the kernel
+        self.notifications: list[bytes] = []  # notifications to the kernel
         self.handover = HandoverState(memory)
         self.client = MountClient(cluster.access(), timeout_s=30, journal=self.handover.calls)
         self.filesystem = Filesystem(
             self.client,
             "/",
             memory_size=1 << 26,
-            notify=lambda parts: self.told.append(b"".join(parts)),
+            notify=lambda parts: self.notifications.append(b"".join(parts)),
             is_async=is_async,
             handover=self.handover,
         )
@@ -56,7 +56,7 @@ class Server:
         self.unique = 2
 
     def ask(self, body: Any, node: int = k.ROOT, *, again: int = 0) -> bytes:
-        """Answer a request; `again`: number of one that an earlier server got."""
+        """Handle a request. `again` is the ID of an earlier request that is being resent."""
         self.unique += 2
         header = HEADER._replace(node=node, unique=again | k.RESENT if again else self.unique)
         with self.filesystem.recording(header, body):
@@ -65,7 +65,7 @@ class Server:
             return b"".join(self.filesystem.handlers[type(body)](header, body))
 
     def dies(self, monkeypatch: pytest.MonkeyPatch, step: int, body: Any, node: int = k.ROOT) -> bool:
-        """Answer a request until the memory is to change for the `step`th time; return whether it came so far."""
+        """Handle a request, but die before update number `step` of the handover state. Return whether it died."""
         left = step
 
         def dying(change: Callable[..., Any]) -> Callable[..., Any]:
@@ -89,15 +89,15 @@ class Server:
         return False
 
     def successor(self) -> Server:
-        """Return the next server, when this one has died or else now."""
+        """End this daemon and return its successor."""
         server = Server(self.cluster, self.left or copy(self.handover.records))
         self.end()
         return server
 
     def end(self) -> None:
-        """Commit nothing more, and unlock nothing."""
+        """Stop without committing or unlocking anything."""
         self.client.lock_holder._held.clear()
-        self.filesystem._feed.close()  # else it would ask for changes several times a second, as long as tests run
+        self.filesystem._feed.close()  # otherwise it would poll until the test session ends
         self.filesystem._lease.close()
         self.filesystem._files._background.shutdown()
         self.client.close()
@@ -110,7 +110,9 @@ class Server:
         return int.from_bytes(answer[:8], "little"), int.from_bytes(answer[-16:-8], "little")
 
     def write(self, handle: int, data: bytes, offset: int = 0) -> None:
-        self.ask(k.Write(handle, offset, memoryview(data), 0, os.O_APPEND))  # it counts for what was opened so
+        self.ask(
+            k.Write(handle, offset, memoryview(data), 0, os.O_APPEND)
+        )  # effective only if the handle has O_APPEND too
 
     def read(self, handle: int) -> bytes:
         return self.ask(k.Read(handle, 0, 1 << 20))
@@ -129,7 +131,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]
 
 
 def begin(cluster: MemoryCluster) -> Server:
-    """Return the first server of an empty folder."""
+    """Empty the cluster, and return the first daemon of a mount."""
     with cluster.client() as client:
         for entry in client.list("/"):
             client.delete(f"/{entry.path}", recursive=True)
@@ -144,7 +146,7 @@ def first(cluster: MemoryCluster) -> Iterator[Server]:
 
 
 def listed(answer: bytes) -> list[str]:
-    """Return the names in a reply to a reading of a directory."""
+    """Return the names in a READDIR reply."""
     found, start = [], 0
     while start < len(answer):
         (size,) = struct.unpack_from("<I", answer, start + 16)
@@ -172,7 +174,7 @@ def names(server: Server) -> list[str]:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_change_is_made_once_wherever_its_server_dies(
+def test_a_mutation_is_applied_once_wherever_the_daemon_dies(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, body: Any, left: list[str]
 ) -> None:
     for step in itertools.count(1):
@@ -197,7 +199,7 @@ def test_a_change_is_made_once_wherever_its_server_dies(
     assert step > 3
 
 
-def test_what_was_written_is_there_after_the_death_of_a_server(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dirty_data_survives_a_daemon_crash(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.mount.handover.state.WASTE_MAX", 64)
     _, handle = first.create("f")
     first.write(handle, b"a" * 1000)
@@ -222,7 +224,7 @@ def test_what_was_written_is_there_after_the_death_of_a_server(first: Server, mo
 
 
 @pytest.mark.parametrize("is_committed", [False, True], ids=["first change", "later change"])
-def test_what_the_next_server_commits_is_not_of_1970(first: Server, is_committed: bool) -> None:
+def test_a_successor_commits_with_a_current_mtime(first: Server, is_committed: bool) -> None:
     _, handle = first.create("f")
     if is_committed:
         first.write(handle, b"old")
@@ -236,7 +238,7 @@ def test_what_the_next_server_commits_is_not_of_1970(first: Server, is_committed
 
 
 @pytest.mark.parametrize("is_whole", [True, False], ids=["whole", "in part"])
-def test_attributes_that_come_while_a_server_commits_outlive_its_death(
+def test_attributes_set_during_a_commit_survive_a_crash(
     first: Server, monkeypatch: pytest.MonkeyPatch, is_whole: bool
 ) -> None:
     node, handle = first.create("f")
@@ -263,27 +265,25 @@ def test_attributes_that_come_while_a_server_commits_outlive_its_death(
     second.end()
 
 
-def test_the_mode_that_an_open_file_got_is_known_after_the_death_of_a_server(first: Server) -> None:
+def test_the_mode_of_an_open_file_survives_a_crash(first: Server) -> None:
     node, handle = first.create("f")
     first.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), node)
     second = first.successor()
     second.write(handle, b"1")
     assert int.from_bytes(second.ask(k.GetAttributes(0, 0), node)[76:80], "little") == 0o100600
-    second.ask(k.SetAttributes(k.SET_GID, 0, 0, 0, 0, 0, 0, 7), node)  # which looks at the mode
+    second.ask(k.SetAttributes(k.SET_GID, 0, 0, 0, 0, 0, 0, 7), node)  # chown reads the mode
     second.ask(k.Flush(handle))
     assert second.client.lookup("/f").mode == 0o100600
     second.end()
 
 
-def test_what_a_failed_commit_left_is_there_after_the_death_of_a_server(
-    first: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_data_of_a_failed_commit_survives_a_crash(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.mount.handover.state.WASTE_MAX", 0)
     _, handle = first.create("f")
     first.write(handle, b"abc")
 
     def fail(*_: Any, **__: Any) -> Any:
-        for _ in range(9):  # so much is written over that all is noted anew
+        for _ in range(9):  # enough overwrites to compact the journal
             first.write(handle, b"xyz", 3)
         raise errors.NotEnoughServers("not now")
 
@@ -295,18 +295,16 @@ def test_what_a_failed_commit_left_is_there_after_the_death_of_a_server(
     second.end()
 
 
-def test_what_an_unanswered_commit_stored_is_replaced_by_the_next_server(
-    first: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_successor_truncates_the_data_of_an_unanswered_commit(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     _, handle = first.create("unanswered")
     first.write(handle, b"abc")
     apply = first.client.apply
 
-    def unheard(*arguments: Any, **named: Any) -> Any:
+    def lose_reply(*arguments: Any, **named: Any) -> Any:
         apply(*arguments, **named)
         raise errors.DeadlineExceeded("no answer came")
 
-    monkeypatch.setattr(first.client, "apply", unheard)
+    monkeypatch.setattr(first.client, "apply", lose_reply)
     with pytest.raises(errors.DeadlineExceeded):
         first.ask(k.Flush(handle))
     first.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 1, 0, 0, 0, 0, 0))
@@ -316,7 +314,7 @@ def test_what_an_unanswered_commit_stored_is_replaced_by_the_next_server(
     second.end()
 
 
-def test_a_hole_is_made_in_a_file_that_others_changed_wherever_its_server_dies(
+def test_a_hole_punch_that_races_with_a_remote_write_survives_a_crash(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for step in itertools.count(1):
@@ -343,9 +341,7 @@ def test_a_hole_is_made_in_a_file_that_others_changed_wherever_its_server_dies(
     assert step > 3
 
 
-def test_a_file_that_could_not_be_deleted_is_whole_after_the_death_of_a_server(
-    first: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_file_is_intact_after_a_failed_unlink_and_a_crash(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     _, handle = first.create("f")
     first.write(handle, b"abc")
     first.ask(k.Flush(handle))
@@ -364,10 +360,10 @@ def test_a_file_that_could_not_be_deleted_is_whole_after_the_death_of_a_server(
     second.end()
 
 
-def test_a_commit_happens_once_wherever_its_server_dies(
+def test_a_commit_is_applied_once_wherever_the_daemon_dies(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What somebody else appends behind it is not cut off by doing it again."""
+    """A replay must not truncate what another client has appended since."""
     for step in itertools.count(1):
         first = begin(cluster)
         _, handle = first.create("f")
@@ -389,7 +385,7 @@ def test_a_commit_happens_once_wherever_its_server_dies(
 
 
 @pytest.mark.parametrize("count", [0, 2], ids=["a new file", "a log"])
-def test_a_line_is_appended_once_wherever_its_server_dies(
+def test_an_append_is_applied_once_wherever_the_daemon_dies(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     monkeypatch.setattr("dfs.mount.appenders.EXTENTS_MIN", 2)
@@ -413,7 +409,7 @@ def test_a_line_is_appended_once_wherever_its_server_dies(
     assert step > 5
 
 
-def test_what_is_made_after_the_death_of_a_server_has_the_group_of_its_directory(first: Server) -> None:
+def test_setgid_inheritance_survives_a_crash(first: Server) -> None:
     first.ask(k.MakeDirectory("shared", 0o755, 0))
     node = first.node("shared")
     first.ask(k.SetAttributes(k.SET_GID | k.SET_MODE, 0, 0, 0, 0, 0o2775, 0, 4242), node)
@@ -423,7 +419,7 @@ def test_what_is_made_after_the_death_of_a_server_has_the_group_of_its_directory
     second.end()
 
 
-def test_a_listing_goes_on_where_it_was(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readdir_continues_after_a_crash(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.net.messages.LIST_LIMIT_MAX", 3)
     for number in range(10):
         first.client.put(b"", f"/{number}")
@@ -440,7 +436,7 @@ def test_a_listing_goes_on_where_it_was(first: Server, monkeypatch: pytest.Monke
     assert answer[24:25] == str(seen - 2).encode()
 
 
-def test_access_control_lists_hold_after_the_death_of_a_server(first: Server) -> None:
+def test_acls_survive_a_crash(first: Server) -> None:
     rest = 0xFFFFFFFF
     entries = (1, 7, rest), (2, 6, 1000), (4, 5, rest), (16, 7, rest), (32, 0, rest)
     wanted = acl.VERSION + b"".join(struct.pack("<HHI", *entry) for entry in entries)
@@ -455,7 +451,7 @@ def test_access_control_lists_hold_after_the_death_of_a_server(first: Server) ->
     third.end()
 
 
-def test_what_was_closed_and_not_stored_yet_is_stored_by_the_next_server(cluster: MemoryCluster) -> None:
+def test_a_successor_commits_a_file_that_was_closed_asynchronously(cluster: MemoryCluster) -> None:
     begin(cluster).end()
     first = Server(cluster, is_async=True)
     _, handle = first.create("f")
@@ -469,7 +465,7 @@ def test_what_was_closed_and_not_stored_yet_is_stored_by_the_next_server(cluster
 
 
 @pytest.mark.parametrize("is_flock", [True, False])
-def test_locks_outlive_a_server_and_end_with_their_program(
+def test_locks_survive_a_crash_and_end_with_their_process(
     cluster: MemoryCluster, first: Server, *, is_flock: bool
 ) -> None:
     node, handle = first.create("locked")
@@ -487,7 +483,7 @@ def test_locks_outlive_a_server_and_end_with_their_program(
     other.end()
 
 
-def test_a_file_that_others_have_moved_is_still_known_after_the_death_of_a_server(first: Server) -> None:
+def test_a_remotely_renamed_file_is_writable_after_a_crash(first: Server) -> None:
     _, handle = first.create("f")
     first.write(handle, b"one")
     first.client.rename("/f", "/g")
@@ -500,7 +496,7 @@ def test_a_file_that_others_have_moved_is_still_known_after_the_death_of_a_serve
     second.end()
 
 
-def test_a_line_is_appended_once_though_its_server_died_and_others_moved_the_log(
+def test_an_append_is_applied_once_across_a_crash_and_a_remote_rename(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dfs.mount.appenders.EXTENTS_MIN", 2)
@@ -523,19 +519,21 @@ def test_a_line_is_appended_once_though_its_server_died_and_others_moved_the_log
     assert step > 5
 
 
-def test_the_kernel_forgets_which_names_were_absent_when_its_server_died(
-    first: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Nodes, "is_tracked", lambda *_: True)  # the masters tell what others change
+def test_a_successor_invalidates_negative_dentries(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Nodes, "is_tracked", lambda *_: True)  # the change feed is up
     first.ask(k.MakeDirectory("d", 0o755, 0))
     node = first.node("d")
     assert not int.from_bytes(first.ask(k.Lookup("missing"), node)[:8], "little")
     second = first.successor()
-    wait_until(lambda: any(b"missing" in notice for notice in second.told), 30, "the kernel is told")
+    wait_until(
+        lambda: any(b"missing" in notification for notification in second.notifications),
+        30,
+        "the dentry is invalidated",
+    )
     second.end()
 
 
-def test_the_next_server_cuts_a_file_that_others_had_made_longer(first: Server) -> None:
+def test_a_successor_truncates_a_file_that_grew_remotely(first: Server) -> None:
     _, handle = first.create("f")
     first.write(handle, b"0123456789")
     first.ask(k.Flush(handle))
@@ -549,7 +547,7 @@ def test_the_next_server_cuts_a_file_that_others_had_made_longer(first: Server) 
     second.end()
 
 
-def test_the_next_server_knows_a_file_that_the_kernel_had_given_up_and_asked_for_again(first: Server) -> None:
+def test_a_successor_knows_a_node_that_was_forgotten_and_looked_up_again(first: Server) -> None:
     node, _ = first.create("f")
     first.filesystem._nodes.forget(node, 1)  # the file is still being closed
     again = first.node("f")
@@ -558,7 +556,7 @@ def test_the_next_server_knows_a_file_that_the_kernel_had_given_up_and_asked_for
     second.end()
 
 
-def test_a_write_that_was_stored_alone_stands_for_no_others(
+def test_a_replayed_single_write_is_not_mistaken_for_a_merged_one(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     call, dying = Masters.call_reporting_resends, list[Server]()
@@ -592,7 +590,7 @@ def test_a_write_that_was_stored_alone_stands_for_no_others(
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_what_others_wrote_stays_when_a_server_died_while_it_stored_writes_together(
+def test_a_replayed_merged_write_keeps_later_remote_writes(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, is_stored: bool
 ) -> None:
     call, dying = Masters.call_reporting_resends, list[Server]()
@@ -626,7 +624,7 @@ def test_what_others_wrote_stays_when_a_server_died_while_it_stored_writes_toget
 
 @pytest.mark.parametrize("is_cut", [False, True])
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_the_commit_after_one_that_failed_is_whole_wherever_its_server_dies(
+def test_the_retry_of_a_failed_commit_is_complete_wherever_the_daemon_dies(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, is_stored: bool, is_cut: bool
 ) -> None:
     for step in itertools.count(1):
@@ -637,13 +635,13 @@ def test_the_commit_after_one_that_failed_is_whole_wherever_its_server_dies(
         first.write(handle, b"a" * 15, 10)
         apply = first.client.apply
 
-        def unheard(*arguments: Any, apply: Callable[..., Any] = apply, **named: Any) -> None:
+        def lose_reply(*arguments: Any, apply: Callable[..., Any] = apply, **named: Any) -> None:
             if is_stored:
                 apply(*arguments, **named)
             raise errors.DeadlineExceeded("no answer came")
 
         with monkeypatch.context() as patch:
-            patch.setattr(first.client, "apply", unheard)
+            patch.setattr(first.client, "apply", lose_reply)
             with pytest.raises(errors.DeadlineExceeded):
                 first.ask(k.Flush(handle))
         if is_cut:
@@ -659,7 +657,7 @@ def test_the_commit_after_one_that_failed_is_whole_wherever_its_server_dies(
             break
 
 
-def test_a_directory_that_is_emptied_while_its_server_dies_is_listed_whole(first: Server) -> None:
+def test_readdir_skips_nothing_when_entries_are_deleted_during_a_crash(first: Server) -> None:
     for number in range(40):
         first.client.put(b"", f"/{number:02}")
     handle = int.from_bytes(first.ask(k.OpenDirectory(0))[:8], "little")
@@ -674,7 +672,7 @@ def test_a_directory_that_is_emptied_while_its_server_dies_is_listed_whole(first
     assert seen == [".", "..", *(f"{number:02}" for number in range(40))]
 
 
-def test_a_synchronous_line_is_stored_before_the_next_server_answers(first: Server) -> None:
+def test_a_resent_o_dsync_append_is_committed_before_the_reply(first: Server) -> None:
     first.create("journal")
     handle = int.from_bytes(first.ask(k.Open(os.O_WRONLY | os.O_APPEND), first.node("journal"))[:8], "little")
     first.write(handle, b"entry")  # it dies before it commits
@@ -684,7 +682,7 @@ def test_a_synchronous_line_is_stored_before_the_next_server_answers(first: Serv
     second.end()
 
 
-def test_a_file_is_copied_once_wherever_its_server_dies(
+def test_a_copy_is_applied_once_wherever_the_daemon_dies(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for step in itertools.count(1):

@@ -1,6 +1,7 @@
-"""Does a file in a mounted folder hold what programs wrote, whatever they do to it, and whatever fails meanwhile?
+"""Random histories of one open file, checked against a reference model of its bytes.
 
-A naive judge keeps the bytes. The kernel is played by the test, commits fail now and then, and servers are replaced.
+The test plays the kernel. Commits fail at random, daemons are replaced, and another client renames, replaces and
+restores the file's names.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ CHANGES = (
     "_replace",
     "append_to",
     "set_attributes",
-)  # calls of the client that may fail
-FAILING = 0.3  # of them, in some steps
+)  # client methods that may fail
+FAILING = 0.3  # their failure rate, in the steps that inject failures
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +39,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]
 
 
 class History:
-    """One file, what it should hold, and the programs that have it open."""
+    """One file, its expected content, and its open handles."""
 
     def __init__(self, cluster: MemoryCluster, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -85,14 +86,14 @@ class History:
         self.resize(max(at + len(data), len(self.content)))
         self.content[at : at + len(data)] = data
 
-    # --- what programs do
+    # --- operations of programs
 
     def write(self, handle: int) -> None:
         data = self.rng.randbytes(self.rng.choice((7, 50, 300_000)))
         at = self.rng.randrange(self.rng.choice((len(self.content) + 100, 300_000)))
         try:
             self.server.write(handle, data, at)
-        except NoQuorum:  # a program tries again
+        except NoQuorum:  # the program retries
             self.failing = 0.0
             self.server.write(handle, data, at)
         self.put(data, at)
@@ -155,7 +156,7 @@ class History:
         self.elsewhere.close(opened)
 
     def change_elsewhere(self, handle: int) -> None:
-        """Let another machine write into the closed file, or cut it; who opens it then sees that."""
+        """Write or truncate through another mount. The next open must see the change."""
         self.failing = 0.0
         self.server.ask(k.Flush(handle))
         node = self.remote_node
@@ -170,7 +171,7 @@ class History:
         self.elsewhere.close(opened)
         self.reopen(handle)
 
-    # --- what happens to them
+    # --- external events
 
     def take_name(self, _handle: int) -> None:
         """Let another client rename or delete the file, and restore or create a different one under its name."""
@@ -195,13 +196,13 @@ class History:
     def replace_server(self, _handle: int) -> None:
         self.server.filesystem._files._background.shutdown(
             wait=True
-        )  # else a call would be cut off by `end`, not by a kill
+        )  # otherwise `end` would interrupt a call, unlike a kill
         self.server = self.server.successor()
         self._let_fail()
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_file_holds_what_was_written(cluster: MemoryCluster, seed: int) -> None:
+def test_a_file_matches_the_reference_model(cluster: MemoryCluster, seed: int) -> None:
     history = History(cluster, seed)
     steps = [history.write] * 5 + [history.append, history.truncate, history.read] * 2
     steps += [history.punch, history.rename, history.reopen, history.flush, history.read_elsewhere]

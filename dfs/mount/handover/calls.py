@@ -114,11 +114,11 @@ class CallJournal:
         for record in found:
             if record.kind != CALL:
                 continue
-            reply, slots = replies.pop(record.place, None), [record.place]
+            reply, slots = replies.pop(record.slot, None), [record.slot]
             if reply is not None and reply.number < record.number:  # of an earlier call in the same slot
                 reply = None
             answer = None if reply is None else m.decode(reply.extra, reply.body)
-            slots += [] if reply is None else [reply.place]
+            slots += [] if reply is None else [reply.slot]
             self._pending[record.key].append(_Call(m.decode(record.extra, record.body), answer, slots))
 
     @property
@@ -160,7 +160,7 @@ class CallJournal:
         begun = self._begun.pop(operation.key, None)
         count = 1 if begun is None else begun.extra + 1
         operation.slots = [self._records.put(BEGUN, operation.key, count), *operation.slots]
-        self._records.drop([] if begun is None else [begun.place])
+        self._records.drop([] if begun is None else [begun.slot])
         return count
 
     def end(self, operation: _Operation, outer: _Operation | None) -> None:
@@ -195,7 +195,7 @@ class CallJournal:
         for key in keys:
             self._records.drop(slot for call in self._pending.pop(key, ()) for slot in call.slots)
             if (begun := self._begun.pop(key, None)) is not None:
-                self._records.drop([begun.place])
+                self._records.drop([begun.slot])
 
     def wrap(self, send: Send) -> Send:
         """Return a version of `send` that records new calls and replays recorded ones."""

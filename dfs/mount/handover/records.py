@@ -1,11 +1,11 @@
-"""Records in memory that outlives the process which writes them, so that the next one can go on from them.
+"""A crash-safe record store in shared memory, which outlives the daemon because the supervisor holds its descriptor.
 
-The memory is a file without a name that another process keeps open, too. A record is there, whole, from one moment to
-the next: its kind is written last, and a kind of 0 frees its place. Places have few sizes, so that each is used again.
+Records live in slots of a few size classes, and a slot is identified by its byte offset. A record appears atomically
+because its kind is written last; kind 0 marks a free slot.
 
-The process may be killed between any two instructions, and `struct` writes zeros before the values. So what others
-depend on is changed as one number: the size class of a place, by which the next one is found, and the length and extra
-number of a record that is there.
+The process can be killed between any two instructions, and `struct.pack_into` zeroes its target first. Fields that a
+successor depends on are therefore updated by a single store: a slot's size class, which locates the next slot, and the
+length and `extra` of an existing record.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from typing import Final, NamedTuple
 from dfs.checksum import Buffer
 from dfs.system.syscalls import memfd_create
 
-MEMORY_SIZE: Final = 64 * 1024**3  # bytes of addresses; only what is written takes memory
-LARGE_SIZE: Final = 64 * 1024  # bytes of a record from which on its memory may be given back
+MEMORY_SIZE: Final = 64 * 1024**3  # address space; only pages that were written use memory
+LARGE_SIZE: Final = 64 * 1024  # the memory of a dropped record of this size may be returned to the kernel
 SIZE_CLASSES: Final = 74  # up to `MEMORY_SIZE`
-SPARE_SIZE: Final = 128 * 1024 * 1024  # bytes of free large places that keep their memory, since new memory is slow
-_HEADER: Final = struct.Struct("=BB6xQQQQ")  # kind, size class of the place, length, key, number, extra
-_NUMBERS: Final = struct.Struct("=QQQQ")  # those behind the size class
+SPARE_SIZE: Final = 128 * 1024 * 1024  # bytes of free large slots that stay resident, to avoid page faults
+_HEADER: Final = struct.Struct("=BB6xQQQQ")  # kind, size class, length, key, sequence number, extra
+_NUMBERS: Final = struct.Struct("=QQQQ")  # the fields after the size class
 _NUMBERS_AT: Final = 8
-_LENGTH_INDEX: Final = 1  # in 8 bytes from the place
+_LENGTH_INDEX: Final = 1  # in 8-byte words from the start of the slot
 _EXTRA_INDEX: Final = 4
 _BODY_AT: Final = _HEADER.size
 
 
 class Record(NamedTuple):
-    """`number` tells which of two records was written first. `body` is valid until the record is dropped."""
+    """A recovered record. `number` is its sequence number. `body` is valid until the record is dropped."""
 
-    place: int
+    slot: int
     kind: int
     key: int
     number: int
@@ -44,114 +44,114 @@ class Record(NamedTuple):
 
 
 def make_memory() -> int:
-    """Return a new descriptor of empty memory."""
+    """Create the shared memory and return its descriptor."""
     fd = memfd_create("dfs-mount")
     os.ftruncate(fd, MEMORY_SIZE)
     return fd
 
 
 class Records:
-    """Thread-safe."""
+    """The record store in the shared memory `fd`. Thread-safe."""
 
     def __init__(self, fd: int) -> None:
         self._map = mmap.mmap(fd, MEMORY_SIZE)
         self._view = memoryview(self._map)
         self._numbers = self._view.cast("Q")
         self._lock = threading.Lock()
-        self._free: list[list[int]] = [[] for _ in range(SIZE_CLASSES)]  # places
-        self._spare: dict[int, int] = {}  # large ones among them: how much memory each keeps
+        self._free: list[list[int]] = [[] for _ in range(SIZE_CLASSES)]  # slots, by size class
+        self._spare: dict[int, int] = {}  # resident bytes of the large ones
         self._spare_size = 0
-        self._end = 0  # of all places
-        self._last = 0  # number of the last record
-        self.found = self._scan()  # what an earlier process has written, in no order
+        self._end = 0  # of the last slot
+        self._last = 0  # the last sequence number
+        self.found = self._scan()  # the records of earlier daemons, unordered
 
     def _scan(self) -> list[Record]:
-        """Learn which places there are; return the records."""
-        found, place = [], 0
-        while size_class := self._map[place + 1]:
-            kind, _, length, key, number, extra = _HEADER.unpack_from(self._map, place)
+        """Rebuild the free lists, and return the records."""
+        found, slot = [], 0
+        while size_class := self._map[slot + 1]:
+            kind, _, length, key, number, extra = _HEADER.unpack_from(self._map, slot)
             self._last = max(self._last, number)
             if kind:
-                start = place + _BODY_AT
-                found.append(Record(place, kind, key, number, extra, self._view[start : start + length]))
+                start = slot + _BODY_AT
+                found.append(Record(slot, kind, key, number, extra, self._view[start : start + length]))
             else:
-                self._keep(size_class, place, length)
-            place += _size_of(size_class)
-        self._end = place
+                self._free_slot(size_class, slot, length)
+            slot += _size_of(size_class)
+        self._end = slot
         return found
 
     def put(self, kind: int, key: int, extra: int = 0, body: Buffer = b"", *, room: int = 0) -> int:
-        """Add a record; return its place. `room`: for so many bytes more that `extend` may add."""
+        """Add a record and return its slot. `room` reserves bytes for `extend`."""
         length = len(body)
         size_class = _class_of(_BODY_AT + length + room)
         with self._lock:
             self._last = number = self._last + 1
             free = self._free[size_class]
             if free:
-                place = free.pop()
+                slot = free.pop()
                 if self._spare:
-                    self._spare_size -= self._spare.pop(place, 0)
+                    self._spare_size -= self._spare.pop(slot, 0)
             else:
-                place = self._end
-                if place + _size_of(size_class) > MEMORY_SIZE:
-                    raise MemoryError("no more can be noted of what programs do in a mounted folder")
+                slot = self._end
+                if slot + _size_of(size_class) > MEMORY_SIZE:
+                    raise MemoryError("the mount's handover state is full")
                 self._end += _size_of(size_class)
-                self._map[place + 1] = size_class  # before anything behind it
+                self._map[slot + 1] = size_class  # before any later slot is used
         if length:
-            self._view[place + _BODY_AT : place + _BODY_AT + length] = body
-        _NUMBERS.pack_into(self._map, place + _NUMBERS_AT, length, key, number, extra)
-        self._map[place] = kind
-        return place
+            self._view[slot + _BODY_AT : slot + _BODY_AT + length] = body
+        _NUMBERS.pack_into(self._map, slot + _NUMBERS_AT, length, key, number, extra)
+        self._map[slot] = kind
+        return slot
 
-    def extend(self, place: int, data: Buffer) -> bool:
-        """Add bytes to a record, if there is room."""
-        _, size_class, length, _, _, _ = _HEADER.unpack_from(self._map, place)
-        start, longer = place + _BODY_AT + length, length + len(data)
+    def extend(self, slot: int, data: Buffer) -> bool:
+        """Append bytes to a record; return False if its slot is too small."""
+        _, size_class, length, _, _, _ = _HEADER.unpack_from(self._map, slot)
+        start, longer = slot + _BODY_AT + length, length + len(data)
         if _BODY_AT + longer > _size_of(size_class):
             return False
         self._view[start : start + len(data)] = data
-        self._numbers[place // 8 + _LENGTH_INDEX] = longer
+        self._numbers[slot // 8 + _LENGTH_INDEX] = longer
         return True
 
-    def drop(self, places: Iterable[int]) -> None:
-        """Take records away."""
-        for place in places:
-            _, size_class, length, _, _, _ = _HEADER.unpack_from(self._map, place)
-            self._map[place] = 0
+    def drop(self, slots: Iterable[int]) -> None:
+        """Free the slots of records."""
+        for slot in slots:
+            _, size_class, length, _, _, _ = _HEADER.unpack_from(self._map, slot)
+            self._map[slot] = 0
             if length < LARGE_SIZE:
-                self._free[size_class].append(place)
+                self._free[size_class].append(slot)
             else:
                 with self._lock:
-                    self._keep(size_class, place, length)
+                    self._free_slot(size_class, slot, length)
 
-    def _keep(self, size_class: int, place: int, length: int) -> None:
-        """Note that a place is free; the lock is held."""
+    def _free_slot(self, size_class: int, slot: int, length: int) -> None:
+        """Add a slot to its free list, and limit the resident memory. The caller holds the lock."""
         if length >= LARGE_SIZE and self._spare_size + length <= SPARE_SIZE:
-            self._spare[place] = length
+            self._spare[slot] = length
             self._spare_size += length
         elif length >= LARGE_SIZE:
-            start = -(-(place + _BODY_AT) // mmap.PAGESIZE) * mmap.PAGESIZE
-            end = (place + _BODY_AT + length) // mmap.PAGESIZE * mmap.PAGESIZE
+            start = -(-(slot + _BODY_AT) // mmap.PAGESIZE) * mmap.PAGESIZE
+            end = (slot + _BODY_AT + length) // mmap.PAGESIZE * mmap.PAGESIZE
             self._map.madvise(mmap.MADV_REMOVE, start, end - start)
-        self._free[size_class].append(place)
+        self._free[size_class].append(slot)
 
-    def set_kind(self, place: int, kind: int) -> None:
-        """Change the kind of a record: one of kind 0 is not there yet."""
-        self._map[place] = kind
+    def set_kind(self, slot: int, kind: int) -> None:
+        """Set the kind of a record. This publishes one that was added with kind 0."""
+        self._map[slot] = kind
 
-    def set_extra(self, place: int, extra: int) -> None:
-        """Change the extra number of a record."""
-        self._numbers[place // 8 + _EXTRA_INDEX] = extra
+    def set_extra(self, slot: int, extra: int) -> None:
+        """Set the `extra` field of a record atomically."""
+        self._numbers[slot // 8 + _EXTRA_INDEX] = extra
 
-    def mark(self) -> int:
-        """Return a number that is greater than those of all records so far, and less than those of all to come."""
+    def next_sequence(self) -> int:
+        """Allocate a sequence number: above those of all existing records, and below those of all later ones."""
         with self._lock:
             self._last += 1
             return self._last
 
 
 def _class_of(size: int) -> int:
-    """Return the class of the smallest places that hold so many bytes: of 64, 96, 128, 192, 256 bytes, and so on."""
+    """Return the smallest size class for `size` bytes. The classes have 64, 96, 128, 192, 256 bytes, and so on."""
     bits = max(6, (size - 1).bit_length())
     return 2 * bits - 1 if bits > 6 and size <= 3 << (bits - 2) else 2 * bits
 

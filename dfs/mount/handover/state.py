@@ -1,7 +1,7 @@
-"""What the next server of a folder has to know of this one: which files and directories the kernel refers to, which are
-open, and what programs have written that the masters do not know yet.
+"""The records from which a daemon restores the nodes, open handles, lock owners and dirty data of its predecessor.
 
-Each server begins with what the one before it has noted; the first one finds nothing.
+The record kinds and the structs are a compatibility surface: a running mount is upgraded by handing them to a daemon of
+a later release. Fields may only be appended.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from dfs.mount.handover.records import Record, Records, make_memory
 from dfs.mount.truncation import Layout
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
-# Kinds of records; those of the calls are 1 and 2. The key is a node, or the number of a handle.
+# Record kinds; 1, 2 and 13 belong to the call journal. The key is a node ID or a handle.
 FOLDER: Final = 3
-NODE: Final = 4  # extra: how often the kernel refers to it
+NODE: Final = 4  # extra: the kernel's lookup count
 HANDLE: Final = 5  # extra: the request that opened it
-STATE: Final = 6  # of an open file with changes; extra: all changes that were noted before this number are committed
+STATE: Final = 6  # of an open file; extra: changes with a lower sequence number are committed
 WRITTEN: Final = 7  # extra: the offset
-CUT: Final = 8  # extra: the new size
-WHOLE: Final = 9  # in the place of all changes before it
+CUT: Final = 8  # a truncation; extra: the new size
+WHOLE: Final = 9  # all dirty ranges; replaces the earlier changes
 APPENDED: Final = 10  # extra: the request
-SENDING: Final = 11  # extra: what was noted before this number is being committed
-LOCKS: Final = 14  # the name of who has the locks of this folder
-ABSENT: Final = 15  # a name that the kernel keeps as absent from a directory
+SENDING: Final = 11  # extra: changes with a lower sequence number are being committed
+LOCKS: Final = 14  # the mount's lock holder ID
+ABSENT: Final = 15  # a long-lived negative dentry of the directory `key`
 LOCK_OWNER: Final = 16  # an owner that has locked through the handle `key`
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
-RUN_SIZE: Final = 64 * 1024  # bytes of room for what is written bit by bit
-WASTE_MAX: Final = 4 * 1024 * 1024  # bytes noted of a file that were written over since, beyond as many as are left
+RUN_SIZE: Final = 64 * 1024  # spare bytes in a record, so that small sequential writes can extend it
+WASTE_MAX: Final = 4 * 1024 * 1024  # a file's records are compacted beyond this plus twice its dirty bytes
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -77,8 +77,8 @@ class NodeNote(msgspec.Struct, array_like=True):
 
 
 class HandleNote(msgspec.Struct, array_like=True):
-    """`status` is that of a file, None for a directory, of which `pages` are known. `names`: of its page `number`,
-    which was told last."""
+    """An open handle. A file has a `status`. A directory has its known `pages`, and the `names` of page `number`,
+    which it returned last."""
 
     node: int
     flags: int = 0
@@ -123,53 +123,53 @@ class RecoveredFile(NamedTuple):
 
 
 class FileJournal:
-    """What is noted of one open file while it has changes. The caller locks. `tell` returns its present state."""
+    """The journal of one open file's uncommitted changes. Not thread-safe."""
 
     def __init__(self, records: Records, node: int, get_state: Callable[[], FileState]) -> None:
         self._records = records
         self._node = node
         self._get_state = get_state
-        self._state: int | None = None  # the place of its record, as all below
-        self._settled = 0
+        self._state: int | None = None  # this and the lists below hold slots
+        self._committed_below = 0
         self._changes: list[int] = []
-        self._size = 0  # bytes noted in them
-        self._run_end = -1  # where the bytes of the last one end in the file, if they may go on there
-        self._sending: list[int] = []  # changes that are being committed,
-        self._mark = 0  # and the number that ends them
-        self._has_whole = False  # whether those that came later were noted anew
-        self._answered: list[int] = []  # lines that were appended, whose programs may still wait for an answer
+        self._size = 0  # bytes in `_changes`
+        self._run_end = -1  # the file offset at which a write can extend the last record
+        self._committing: list[int] = []  # changes that are being committed
+        self._commit_sequence = 0  # the sequence number that separates them from later ones
+        self._has_whole = False  # `_changes` has a WHOLE record
+        self._answered: list[int] = []  # committed appends, whose WRITE requests the kernel may still resend
 
     def resume(self, records: Iterable[Record]) -> None:
-        """Go on from the records of an earlier server."""
+        """Continue from the records of the previous daemon."""
         for record in records:
             if record.kind == STATE:
-                self._state, self._settled = record.place, record.extra
+                self._state, self._committed_below = record.slot, record.extra
             elif record.kind == SENDING:
-                self._mark, self._sending = record.extra, [*self._changes, record.place]
+                self._commit_sequence, self._committing = record.extra, [*self._changes, record.slot]
                 self._changes, self._size, self._has_whole = [], 0, False
             else:
                 self._has_whole |= record.kind == WHOLE
-                self._changes.append(record.place)
+                self._changes.append(record.slot)
                 self._size += len(record.body)
 
     def save_state(self) -> None:
-        """Note the state of the file, which must be done before its first change."""
-        if self._state is None and not self._mark:
-            self._settled = self._records.mark()
+        """Record the file's state. This must precede its first change."""
+        if self._state is None and not self._commit_sequence:
+            self._committed_below = self._records.next_sequence()
         before, self._state = (
             self._state,
-            self._records.put(STATE, self._node, self._settled, _encode(self._get_state())),
+            self._records.put(STATE, self._node, self._committed_below, _encode(self._get_state())),
         )
         if before is not None:
             self._records.drop([before])
 
     def refresh_state(self) -> None:
-        """Note what others have made of the file, if its state is noted: the next changes are made upon that."""
+        """Update the recorded state, if there is one, after another client has changed the base version."""
         if self._state is not None:
             self.save_state()
 
     def write(self, offset: int, data: Buffer, changes: DirtyRanges) -> None:
-        """Note bytes that were written; `changes` has them already."""
+        """Record a write that has already been applied to `changes`."""
         if offset == self._run_end and self._records.extend(self._changes[-1], data):
             self._size += len(data)
         else:
@@ -192,67 +192,75 @@ class FileJournal:
         self._size += len(data)
 
     def replace(self, changes: DirtyRanges) -> None:
-        """Note all changes anew, but for those that are being committed."""
+        """Replace the recorded changes by one record, except for those that are being committed."""
         if self._state is None:
             self.save_state()
         runs = changes.runs()
         head = _encode((changes.kept, changes.size, [(start, len(run)) for start, run in runs]))
-        place = self._records.put(0, self._node, len(head), head, room=changes.written)
+        slot = self._records.put(0, self._node, len(head), head, room=changes.written)
         for _, run in runs:
-            self._records.extend(place, run)
-        self._records.set_kind(place, WHOLE)
-        before, self._changes, self._size, self._run_end = self._changes, [place], changes.written, -1
+            self._records.extend(slot, run)
+        self._records.set_kind(slot, WHOLE)
+        before, self._changes, self._size, self._run_end = self._changes, [slot], changes.written, -1
         self._has_whole = True
         self._records.drop(before)
 
     # --- committing -----------------------------------------------------------------------------------------
 
     def begin_commit(self) -> None:
-        """Note that all changes so far are being committed."""
+        """Record that all changes so far are being committed."""
         if self._state is None:
             self.save_state()
-        self._mark, self._run_end = self._records.mark(), -1
-        self._sending, self._changes = [*self._changes, self._records.put(SENDING, self._node, self._mark)], []
+        self._commit_sequence, self._run_end = self._records.next_sequence(), -1
+        self._committing, self._changes = (
+            [*self._changes, self._records.put(SENDING, self._node, self._commit_sequence)],
+            [],
+        )
         self._size, self._has_whole = 0, False
 
     @property
     def commit_key(self) -> int:
-        """The key of the calls that the present commit makes."""
-        return self._mark | COMMIT
+        """The key under which the calls of the current commit are journaled."""
+        return self._commit_sequence | COMMIT
 
     def abort_commit(self, changes: DirtyRanges | None = None) -> None:
-        """Note that the commit failed: its changes wait as before, and are `changes` with those that came later."""
-        if not self._mark:
+        """Record that the commit failed. `changes` are its ranges, merged with the later ones."""
+        if not self._commit_sequence:
             return
-        if changes is not None and self._has_whole:  # it would stand in the place of what was being committed, too
+        if changes is not None and self._has_whole:  # that record would hide the failed commit's changes
             self.replace(changes)
-            self._records.drop(self._sending)
-            self._sending = []
+            self._records.drop(self._committing)
+            self._committing = []
         else:
-            self._records.drop([self._sending.pop()])
-        self._changes, self._sending, self._mark, self._run_end = [*self._sending, *self._changes], [], 0, -1
+            self._records.drop([self._committing.pop()])
+        self._changes, self._committing, self._commit_sequence, self._run_end = (
+            [*self._committing, *self._changes],
+            [],
+            0,
+            -1,
+        )
 
     def end_commit(self, *, keeps_appends: bool = False) -> None:
-        """Note that the commit has happened. `keeps_appends`: it must still be known which lines were appended."""
-        self._settled = max(self._mark, self._settled)
+        """Record that the commit succeeded. `keeps_appends`: keep its records, to recognize a resent WRITE."""
+        self._committed_below = max(self._commit_sequence, self._committed_below)
         self.save_state()
-        sent, self._sending, self._mark = self._sending, [], 0
+        sent, self._committing, self._commit_sequence = self._committing, [], 0
         self._records.drop(self._answered if keeps_appends else sent)
         if keeps_appends:
             self._answered = sent
 
     def close(self) -> None:
-        """Forget the file."""
-        places = [self._state] if self._state is not None else []
-        self._records.drop([*places, *self._sending, *self._changes, *self._answered])
-        self._state, self._sending, self._changes, self._answered, self._mark = None, [], [], [], 0
+        """Drop all records of the file."""
+        slots = [self._state] if self._state is not None else []
+        self._records.drop([*slots, *self._committing, *self._changes, *self._answered])
+        self._state, self._committing, self._changes, self._answered, self._commit_sequence = None, [], [], [], 0
 
 
 class HandoverState:
-    """Thread-safe, but for what is found, which is asked for once, before anything else."""
+    """The handover state. Thread-safe. Each kind of recovered record can be read once, during startup."""
 
     def __init__(self, fd: int | None = None) -> None:
-        """`fd`: of the memory that outlives this process; without it nothing does."""
+        """`fd` is the shared memory that the supervisor holds. Without it, the state ends with this process."""
         memory = make_memory() if fd is None else fd
         self.records = Records(memory)
         if fd is None:
@@ -263,19 +271,19 @@ class HandoverState:
         self._found: defaultdict[int, list[Record]] = defaultdict(list)
         for record in found:
             self._found[record.kind].append(record)
-        self._lock_holder, self._lock_holder_at = b"", None if not self._found[LOCKS] else self._found[LOCKS][-1].place
-        self.appended = {record.extra for record in self._found[APPENDED]}  # requests whose lines were taken
+        self._lock_holder, self._lock_holder_at = b"", None if not self._found[LOCKS] else self._found[LOCKS][-1].slot
+        self.appended = {record.extra for record in self._found[APPENDED]}  # WRITE requests that were applied
 
     def _latest(self, kind: int) -> Iterator[Record]:
-        """Yield the last record of each key; others were being replaced."""
+        """Yield the newest record of each key, and drop older ones that a crash has left."""
         latest: dict[int, Record] = {}
         for record in self._found.pop(kind, ()):
             if (older := latest.pop(record.key, None)) is not None:
-                self.records.drop([older.place])
+                self.records.drop([older.slot])
             latest[record.key] = record
         return iter(latest.values())
 
-    # --- the folder and its nodes -----------------------------------------------------------------------------
+    # --- the mount and its nodes ------------------------------------------------------------------------------
 
     def mount_info(self) -> FolderNote | None:
         """Return what the previous daemon recorded about the mount, or None in the first daemon."""
@@ -286,11 +294,11 @@ class HandoverState:
         self.records.put(FOLDER, 0, 0, _encode(info))
 
     def lock_holder(self) -> bytes | None:
-        """Return the name under which an earlier server has taken locks."""
+        """Return the lock holder ID of the previous daemon, if it had one."""
         return next((bytes(record.body) for record in self._latest(LOCKS)), None)
 
     def save_lock_holder(self, name: bytes) -> None:
-        """Note the name under which locks are taken, when it is another one."""
+        """Record the lock holder ID if it has changed."""
         if name != self._lock_holder:
             before, self._lock_holder = self._lock_holder_at, name
             self._lock_holder_at = self.records.put(LOCKS, 0, 0, name)
@@ -302,90 +310,90 @@ class HandoverState:
         return ((record, _decode_lock_owner(record.body)) for record in self._found.pop(LOCK_OWNER, ()))
 
     def save_lock_owner(self, handle: int, owner: LockOwnerNote) -> int:
-        """Record that an owner locks through a handle; return the place."""
+        """Record that an owner locks through a handle; return the slot."""
         return self.records.put(LOCK_OWNER, handle, 0, _encode(owner))
 
     def nodes(self) -> Iterator[tuple[Record, NodeNote]]:
-        """Yield the nodes that the kernel refers to."""
+        """Yield the nodes that the kernel references."""
         return ((record, _decode_node(record.body)) for record in self._latest(NODE))
 
     def save_node(self, number: int, references: int, node: NodeNote, before: int | None = None) -> int:
-        """Note a node, in the place of an earlier record; return the place."""
-        place = self.records.put(NODE, number, references, _encode(node))
+        """Record a node, replacing the record in the slot `before`; return the new slot."""
+        slot = self.records.put(NODE, number, references, _encode(node))
         if before is not None:
             self.records.drop([before])
-        return place
+        return slot
 
     def absent(self) -> Iterator[tuple[Record, str]]:
-        """Yield the names that the kernel keeps as absent."""
+        """Yield the long-lived negative dentries."""
         return (
             (record, bytes(record.body).decode("utf-8", "surrogateescape")) for record in self._found.pop(ABSENT, ())
         )
 
     def save_absent(self, directory: int, name: str) -> int:
-        """Note that the kernel keeps a name of a directory as absent; return the place."""
+        """Record a long-lived negative dentry; return the slot."""
         return self.records.put(ABSENT, directory, 0, name.encode("utf-8", "surrogateescape"))
 
     # --- open files -------------------------------------------------------------------------------------------
 
     def new_handle(self) -> int:
         """Return a file or directory handle that no daemon of this mount has used."""
-        return self.records.mark()
+        return self.records.next_sequence()
 
     def handles(self) -> Iterator[tuple[Record, HandleNote]]:
         """Yield the open files and directories."""
         return ((record, _decode_handle(record.body)) for record in self._latest(HANDLE))
 
     def save_handle(self, number: int, request: int, handle: HandleNote, before: int | None = None) -> int:
-        """Note a handle, in the place of an earlier record; return the place."""
-        place = self.records.put(HANDLE, number, request & ~k.RESENT, _encode(handle))
+        """Record a handle, replacing the record in the slot `before`; return the new slot."""
+        slot = self.records.put(HANDLE, number, request & ~k.RESENT, _encode(handle))
         if before is not None:
             self.records.drop([before])
-        return place
+        return slot
 
     def file(self, node: int, get_state: Callable[[], FileState]) -> FileJournal:
-        """Return the notes of a file that is opened."""
+        """Return the journal for a file that is being opened."""
         return FileJournal(self.records, node, get_state)
 
     def files(self) -> dict[int, RecoveredFile]:
-        """Return the open files with changes, by node."""
+        """Return the open files that have a journal, by node ID."""
         states = {record.key: record for record in self._latest(STATE)}
         changes: defaultdict[int, list[Record]] = defaultdict(list)
         for record in sorted((r for kind in _CHANGES for r in self._found.pop(kind, ())), key=lambda r: r.number):
             state = states.get(record.key)
             if state is None or record.number < state.extra:
-                self.records.drop([record.place])  # it is committed
+                self.records.drop([record.slot])  # it is committed
             else:
                 changes[record.key].append(record)
-        return {node: _found_file(state, changes[node]) for node, state in states.items()}
+        return {node: _replay(state, changes[node]) for node, state in states.items()}
 
 
-def _found_file(state: Record, records: list[Record]) -> RecoveredFile:
-    """Return a file as its records tell it, which are in order."""
+def _replay(state: Record, records: list[Record]) -> RecoveredFile:
+    """Replay the ordered records of a file."""
     known = _decode_state(state.body)
-    changes, sending = DirtyRanges(known.status.size), None
-    appended, appended_first = bytearray(), 0
+    changes, frozen = DirtyRanges(known.status.size), None
+    appended, replayed_size = bytearray(), 0
     for record in records:
         if record.kind == SENDING:
-            appended_first = len(appended)
+            replayed_size = len(appended)
             if changes.is_dirty:
-                sending, changes = changes, DirtyRanges(changes.size)
+                frozen, changes = changes, DirtyRanges(changes.size)
         elif record.kind == WRITTEN:
             changes.write(record.extra, record.body)
         elif record.kind == CUT:
             changes.truncate(record.extra)
-        elif record.kind == APPENDED and known.is_deleted:  # the masters place it no more
+        elif record.kind == APPENDED and known.is_deleted:  # an earlier release applied these locally
             changes.write(changes.size, record.body)
         elif record.kind == APPENDED:
             appended += record.body
         else:
             appended.clear()
-            changes = _whole(DirtyRanges(known.status.size if sending is None else sending.size), record)
-    return RecoveredFile(known, sending, changes, bytes(appended), appended_first, [state, *records])
+            changes = _apply_whole(DirtyRanges(known.status.size if frozen is None else frozen.size), record)
+    return RecoveredFile(known, frozen, changes, bytes(appended), replayed_size, [state, *records])
 
 
-def _whole(changes: DirtyRanges, record: Record) -> DirtyRanges:
-    """Return all changes that a record tells."""
+def _apply_whole(changes: DirtyRanges, record: Record) -> DirtyRanges:
+    """Apply a WHOLE record to `changes`, and return them."""
     kept, size, runs = msgspec.msgpack.decode(record.body[: record.extra])
     changes.truncate(kept)
     changes.truncate(size)

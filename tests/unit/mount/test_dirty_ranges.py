@@ -1,4 +1,4 @@
-"""What programs write into an open file: bytes are where they were put, whatever lies over and under them."""
+"""Layers of dirty ranges read and commit like a plain byte array."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SEEDS = 300
 
 
 def read(layers: list[DirtyRanges], older: bytes, start: int, length: int) -> bytes:
-    """Read as an open file does: the newest changes first, what they leave from below."""
+    """Read like an open file: from the newest layer down to the base."""
     found = bytearray(max(0, min(length, layers[-1].size - start)))
     wanted = [(start, len(found))]
     for layer in reversed(layers):
@@ -27,7 +27,7 @@ def stored(changes: DirtyRanges, older: bytes) -> bytes:
     content = bytearray(older[: changes.kept])
     end = -1
     for region in changes.regions():
-        assert end < region.offset <= len(content), "regions are apart, in order, and leave no gap behind the end"
+        assert end < region.offset <= len(content), "regions are separate, ordered, and leave no gap at the end"
         data = b"".join(bytes(part.length) if part.data is None else part.data for part in region.parts)
         assert len(data) == region.length
         content[region.offset : region.offset + len(data)] = data
@@ -36,7 +36,7 @@ def stored(changes: DirtyRanges, older: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_random_changes_are_those_of_a_plain_array(part: int) -> None:
+def test_random_changes_match_a_plain_array(part: int) -> None:
     for seed in range(part * SEEDS, (part + 1) * SEEDS):
         chance = random.Random(seed)
         older = chance.randbytes(chance.randrange(60))
@@ -64,7 +64,7 @@ def test_random_changes_are_those_of_a_plain_array(part: int) -> None:
         assert stored(layers[0], older) == model, seed
 
 
-def test_nothing_changed_stores_nothing() -> None:
+def test_a_clean_file_has_no_regions() -> None:
     changes = DirtyRanges(100)
     changes.write(5, b"")
     changes.truncate(100)
@@ -72,7 +72,7 @@ def test_nothing_changed_stores_nothing() -> None:
     assert not list(changes.regions())
 
 
-def test_bytes_written_one_after_the_other_are_one_region() -> None:
+def test_sequential_writes_form_one_region() -> None:
     changes = DirtyRanges(0)
     for offset in range(0, 100, 10):
         changes.write(offset, b"x" * 10)
@@ -80,7 +80,7 @@ def test_bytes_written_one_after_the_other_are_one_region() -> None:
     assert (region.offset, region.length, len(region.parts), changes.written) == (0, 100, 1, 100)
 
 
-def test_changes_grow_also_while_a_failed_commit_still_looks_at_them() -> None:
+def test_ranges_can_grow_while_a_failed_commit_holds_views() -> None:
     frozen, newer = DirtyRanges(0), DirtyRanges(3)
     frozen.write(0, b"abc")
     (region,) = frozen.regions()

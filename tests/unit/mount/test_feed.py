@@ -1,4 +1,4 @@
-"""The kernel keeps no name for long that others may change unheard."""
+"""The change feed invalidates the kernel's caches, also when the feed itself fails."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.testing.cluster import wait_until
 
-NOTICE = b"".join(protocol.invalidate_entry(protocol.ROOT, "name"))
+NOTIFICATION = b"".join(protocol.invalidate_entry(protocol.ROOT, "name"))
 
 
 class Masters:
-    """Tell of no change, until they raise an error."""
+    """Returns or raises the given replies in turn."""
 
     def __init__(self, *answers: m.FollowChangesReply | Exception) -> None:
         self.answers = list(answers)
@@ -37,17 +37,17 @@ class Masters:
     "error", [ProtocolError("an earlier release"), ConnectionFailed("no answer"), ValueError("a bug")]
 )
 @pytest.mark.parametrize("is_heard", [False, True])
-def test_the_kernel_asks_for_all_when_nobody_tells_of_changes(
+def test_everything_is_invalidated_when_the_feed_fails(
     monkeypatch: pytest.MonkeyPatch, error: Exception, is_heard: bool
 ) -> None:
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     nodes.refer(nodes.root, "name", FileStatus("name", Kind.FILE, 0, 0, 0, 2, 0, 0, 0))
-    notices = list[bytes]()
+    notifications = list[bytes]()
     client: Any = Masters(*([m.FollowChangesReply(7, 1, (), False)] if is_heard else []), error)
-    following = feed.ChangeFeed(client, nodes, lambda parts: notices.append(b"".join(parts)))
+    following = feed.ChangeFeed(client, nodes, lambda parts: notifications.append(b"".join(parts)))
     monkeypatch.setattr(following._has_ended, "wait", lambda _pause_s: following.close())
     following._run()
-    wait_until(lambda: NOTICE in notices, 30, "the kernel hears of the name")
+    wait_until(lambda: NOTIFICATION in notifications, 30, "the dentry is invalidated")
     assert not nodes.is_tracked(1e12)
 
 
@@ -65,7 +65,7 @@ def translated(nodes: Nodes, *paths: str) -> m.FollowChangesReply:
     return adapter.with_inodes(m.FollowChangesReply(7, 1, paths, False))
 
 
-def test_a_slow_call_in_one_directory_delays_no_notice_of_another() -> None:
+def test_a_blocked_directory_does_not_delay_invalidations_in_another() -> None:
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     parents = [
         nodes.refer(nodes.root, name, FileStatus(name, Kind.DIRECTORY, 0, 0, 0, ord(name), 0, 0, 0)) for name in "ab"
@@ -73,28 +73,28 @@ def test_a_slow_call_in_one_directory_delays_no_notice_of_another() -> None:
     slow, quick = (b"".join(protocol.invalidate_entry(parent.id, "name")) for parent in parents)
     for parent in parents:
         nodes.refer(parent, "name", FileStatus("name", Kind.FILE, 0, 0, 0, 3, 0, 0, 0))
-    notices, is_answered = list[bytes](), threading.Event()
+    notifications, is_answered = list[bytes](), threading.Event()
 
     def notify(parts: list[bytes]) -> None:
-        notice = b"".join(parts)
-        assert notice != slow or is_answered.wait(30), "the kernel takes it when the slow call is answered"
-        notices.append(notice)
+        notification = b"".join(parts)
+        assert notification != slow or is_answered.wait(30), "blocks until the slow request is answered"
+        notifications.append(notification)
 
     client: Any = Masters(m.FollowChangesReply(7, 1, (), False, ((ord("a"), "name", 0), (ord("b"), "name", 0))))
     following = feed.ChangeFeed(client, nodes, notify)
     hearing = threading.Thread(target=following.poll)
     hearing.start()
     try:
-        wait_until(lambda: quick in notices, 10, "the other directory is told of")
-        assert slow not in notices
+        wait_until(lambda: quick in notifications, 10, "the other directory is invalidated")
+        assert slow not in notifications
     finally:
         is_answered.set()
         hearing.join()
     following.close()
-    wait_until(lambda: slow in notices, 30, "the kernel hears of all")
+    wait_until(lambda: slow in notifications, 30, "both directories are invalidated")
 
 
-def test_a_change_is_heard_where_it_is_though_a_directory_above_has_the_same_name() -> None:
+def test_a_changed_path_resolves_past_an_ancestor_of_the_same_name() -> None:
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     node = nodes.root
     for inode, name in enumerate("aba", 2):
@@ -102,16 +102,16 @@ def test_a_change_is_heard_where_it_is_though_a_directory_above_has_the_same_nam
     assert translated(nodes, "/a/b/a").inodes == ((parent.inode, "a", node.inode),)
 
 
-def test_the_kernel_hears_of_changes_though_the_machine_gives_no_more_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalidations_are_sent_when_no_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
     told = list[bytes]()
-    notices = Invalidator(lambda parts: told.append(b"".join(parts)))
+    notifications = Invalidator(lambda parts: told.append(b"".join(parts)))
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", fail)
-        notices.send(protocol.ROOT, protocol.invalidate_entry(protocol.ROOT, "name"))
-        assert told == [NOTICE]
-    notices.send(protocol.ROOT, protocol.invalidate_entry(protocol.ROOT, "name"))
-    wait_until(lambda: told == [NOTICE, NOTICE], 30, "a thread does it again")
-    notices.close()
+        notifications.send(protocol.ROOT, protocol.invalidate_entry(protocol.ROOT, "name"))
+        assert told == [NOTIFICATION]
+    notifications.send(protocol.ROOT, protocol.invalidate_entry(protocol.ROOT, "name"))
+    wait_until(lambda: told == [NOTIFICATION, NOTIFICATION], 30, "a sender thread works again")
+    notifications.close()

@@ -1,4 +1,4 @@
-"""What the masters are asked about locks, however the requests of programs cross."""
+"""Lock requests that race with closes, outages and thread exhaustion."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OWNER = 7
 
 
 @pytest.mark.parametrize("is_flock", [False, True])
-def test_a_lock_is_free_when_its_program_is_killed_while_it_is_taken(is_flock: bool) -> None:
+def test_a_lock_is_released_if_its_process_dies_during_the_request(is_flock: bool) -> None:
     asked, answers, told = threading.Event(), threading.Event(), list[str]()
 
     def take(_lock: FileLock) -> m.LockReply:
@@ -48,7 +48,7 @@ def test_a_lock_is_free_when_its_program_is_killed_while_it_is_taken(is_flock: b
     assert told == ["unlocked", "locked", "unlocked"]
 
 
-def test_what_is_unlocked_while_no_master_answers_is_unlocked_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unlock_during_an_outage_is_sent_later(monkeypatch: pytest.MonkeyPatch) -> None:
     nobody: Any = None
     holder, told = LockHolder(nobody, nobody, 1), list[object]()
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
@@ -68,7 +68,7 @@ def test_what_is_unlocked_while_no_master_answers_is_unlocked_later(monkeypatch:
     assert [type(one) for one in told] == [m.UnlockFile]
 
 
-def test_who_waits_for_a_lock_gets_it_though_there_was_no_thread_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocked_lock_works_after_a_failed_thread_start(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 

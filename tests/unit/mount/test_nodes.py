@@ -54,7 +54,7 @@ def test_a_successor_knows_all_names_and_paths() -> None:
         assert [name for _, name in restored.names()] == [name for _, name in node.names()]
 
 
-def test_a_node_goes_with_its_last_reference() -> None:
+def test_a_node_is_removed_with_its_last_reference() -> None:
     nodes = Nodes(status(1, Kind.DIRECTORY, "/"))
     file = nodes.refer(nodes.root, "f", status(2))
     nodes.refer(nodes.root, "f", status(2))
@@ -69,7 +69,7 @@ def test_a_node_goes_with_its_last_reference() -> None:
     assert nodes[nodes.root.id] is nodes.root
 
 
-def test_a_file_has_other_numbers_in_snapshots() -> None:
+def test_a_file_has_a_different_st_ino_in_each_snapshot() -> None:
     nodes = Nodes(status(1, Kind.DIRECTORY, "/"))
     snapshots = nodes.refer(nodes.root, ".snapshot", status(0, Kind.DIRECTORY))
     shown = {nodes.refer(nodes.root, "f", status(7)).shown_inode(7)}
@@ -78,7 +78,7 @@ def test_a_file_has_other_numbers_in_snapshots() -> None:
     assert len(shown) == 3
 
 
-def test_a_file_is_young_for_an_hour_after_it_was_made_here(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_is_young_for_an_hour_after_its_creation(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = Nodes(status(1, Kind.DIRECTORY, "/"))
     file = nodes.refer(nodes.root, "f", status(7))
     assert not file.is_young

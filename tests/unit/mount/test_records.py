@@ -1,4 +1,4 @@
-"""What one process has written is what the next one finds, and places are used again."""
+"""The record store survives its process, and reuses slots."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WRITER = """
 import sys
 from dfs.mount.handover.records import Records
 records = Records(int(sys.argv[1]))
-kept = records.found[0].place
+kept = records.found[0].slot
 print(flush=True)
 for _ in range(100_000):
     records.set_extra(kept, 5)
@@ -31,7 +31,7 @@ def memory() -> Iterator[int]:
     os.close(fd)
 
 
-def test_the_next_process_finds_what_was_not_dropped(memory: int) -> None:
+def test_a_successor_finds_all_live_records(memory: int) -> None:
     chance, records, known = random.Random(5), Records(memory), dict[int, tuple[int, int, bytes]]()
     for key in range(2000):
         body = chance.randbytes(chance.choice([0, 8, 30, 100, 900, 70_000]))
@@ -46,14 +46,14 @@ def test_the_next_process_finds_what_was_not_dropped(memory: int) -> None:
             records.drop([gone])
         if key % 500 == 499:
             records = Records(memory)
-            found = {record.place: (record.key, record.extra, bytes(record.body)) for record in records.found}
+            found = {record.slot: (record.key, record.extra, bytes(record.body)) for record in records.found}
             assert found == known
             assert [r.key for r in sorted(records.found, key=lambda record: record.number)] == sorted(
                 key for key, _, _ in known.values()
             )
 
 
-def test_memory_does_not_grow_with_what_was_dropped(memory: int) -> None:
+def test_dropped_slots_are_reused(memory: int) -> None:
     records = Records(memory)
     for size in (10, 5000, 2 * LARGE_SIZE):
         places = {records.put(1, 0, 0, bytes(size)) for _ in range(3)}
@@ -62,7 +62,7 @@ def test_memory_does_not_grow_with_what_was_dropped(memory: int) -> None:
             assert {records.put(1, 0, 0, bytes(size)) for _ in range(3)} == places
 
 
-def test_memory_is_given_back_when_much_is_dropped(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_memory_of_large_dropped_records_is_returned(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.mount.handover.records.SPARE_SIZE", 0)
     records = Records(memory)
     place = records.put(1, 0, 0, b"x" * (1 << 20))
@@ -71,7 +71,7 @@ def test_memory_is_given_back_when_much_is_dropped(memory: int, monkeypatch: pyt
     assert os.fstat(memory).st_blocks * 512 < 1 << 16
 
 
-def test_at_each_moment_all_records_can_be_found(memory: int) -> None:
+def test_all_records_are_recoverable_at_every_moment(memory: int) -> None:
     records = Records(memory)
     kept, used_again = records.put(1, 1, 5), records.put(1, 2, 5)
     records.drop([used_again])
@@ -83,10 +83,10 @@ def test_at_each_moment_all_records_can_be_found(memory: int) -> None:
         while writer.poll() is None:
             seen |= {(records._map[extra_at] > 0, records._map[class_at] > 0) for _ in range(10_000)}
     assert not writer.returncode
-    assert seen == {(True, True)}  # else who is killed then leaves records that nobody finds
+    assert seen == {(True, True)}  # otherwise a kill at that moment would lose records
 
 
-def test_a_python_without_memfd_create_has_memory_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_memory_works_without_os_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "memfd_create", raising=False)
     fd = make_memory()
     try:

@@ -1,6 +1,6 @@
-"""Every request is answered, whatever its handler does; a program that is killed while it waits is answered at once.
+"""Every request gets a reply, whatever its handler does; that of a killed process gets it immediately.
 
-The kernel is played by a socket that keeps messages apart, as the device does.
+A socket that preserves message boundaries stands in for /dev/fuse.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import pytest
 
 from dfs.errors import NotFound
 from dfs.mount import protocol as k
-from dfs.mount.server import THREADS_MAX, Server, is_ending
+from dfs.mount.server import THREADS_MAX, Server, is_exiting
 from dfs.testing.cluster import wait_until
 
 LOOKUP, OPEN, FORGET, UNLINK, FLUSH, INTERRUPT, UNKNOWN = 1, 14, 2, 10, 25, 36, 4000
@@ -33,7 +33,7 @@ def request(kind: int, unique: int, body: bytes = b"", *, thread: int = 0) -> by
 
 
 class Kernel:
-    """Asks a server, whose folder has the handlers that a test gives it."""
+    """Sends requests to a server whose handlers the test supplies."""
 
     def __init__(self) -> None:
         self.ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -84,7 +84,7 @@ class Kernel:
         return unique, -number, data[16:]
 
     def close(self) -> None:
-        """Unmount: the server's threads end by themselves."""
+        """Unmount, which ends the server's threads."""
         self.go_on.set()
         self.ours.close()
         self.thread.join()
@@ -96,7 +96,7 @@ class Kernel:
 
 @pytest.fixture
 def kernel(monkeypatch: pytest.MonkeyPatch) -> Iterator[Kernel]:
-    """A socket that was closed gives nothing, the device an error."""
+    """Emulate the device: it fails after an unmount, whereas a closed socket returns no bytes."""
     read = os.readv
 
     def readv(fd: int, buffers: Any) -> int:
@@ -126,14 +126,14 @@ def test_every_request_is_answered_whatever_its_handler_does(kernel: Kernel) -> 
     assert kernel.answer() == (6, errno.EIO, b"")
 
 
-def test_what_needs_no_answer_gets_none(kernel: Kernel) -> None:
+def test_requests_without_a_reply_get_none(kernel: Kernel) -> None:
     kernel.send(request(FORGET, 1, (2).to_bytes(8, "little")))
     kernel.send(request(LOOKUP, 2, b"next\0"))
     assert kernel.answer() == (2, 0, b"next!")
     assert kernel.forgotten == [k.Forget(((1, 2),))]
 
 
-def test_one_thread_always_listens_however_many_requests_wait(kernel: Kernel) -> None:
+def test_one_thread_always_reads_however_many_requests_block(kernel: Kernel) -> None:
     count = THREADS_MAX + 5
     for unique in range(1, count + 1):
         kernel.send(request(OPEN, unique, bytes(8)))
@@ -148,30 +148,30 @@ def test_one_thread_always_listens_however_many_requests_wait(kernel: Kernel) ->
     assert sorted(kernel.answer()[0] for _ in range(count)) == list(range(1, count + 1))
 
 
-def test_who_is_killed_while_it_waits_is_answered_at_once(kernel: Kernel) -> None:
+def test_a_killed_process_gets_its_reply_immediately(kernel: Kernel) -> None:
     with subprocess.Popen(["sleep", "60"]) as program:
         kernel.send(request(OPEN, 7, bytes(8), thread=program.pid))
         kernel.send(request(INTERRUPT, 8, (7).to_bytes(8, "little")))
         kernel.ours.settimeout(0.3)
-        with pytest.raises(TimeoutError):  # a signal that does not end it changes nothing
+        with pytest.raises(TimeoutError):  # a non-fatal signal has no effect
             kernel.answer()
         kernel.ours.settimeout(30)
-        assert not is_ending(program.pid)
+        assert not is_exiting(program.pid)
         program.kill()
         assert kernel.answer() == (7, errno.EINTR, b"")
     kernel.go_on.set()
     kernel.send(request(LOOKUP, 9, b"next\0"))
     assert kernel.answer() == (9, 0, b"next!")
-    wait_until(lambda: kernel.undone == [k.Open(0)], 30, "what the late answer gave is taken back")
+    wait_until(lambda: kernel.undone == [k.Open(0)], 30, "the late reply is undone")
 
 
-def test_a_request_that_waits_for_a_thread_is_never_overlooked(kernel: Kernel, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_queued_request_is_never_overlooked(kernel: Kernel, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.mount.server.THREADS_MAX", 2)
 
     class Slow(deque[bytes]):
         def append(self, data: bytes) -> None:
             kernel.go_on.set()
-            time.sleep(0.2)  # the other thread would become free now, if the lock did not keep it
+            time.sleep(0.2)  # without the lock, the other thread would become idle now
             super().append(data)
 
     kernel.server._backlog = Slow()
@@ -181,7 +181,7 @@ def test_a_request_that_waits_for_a_thread_is_never_overlooked(kernel: Kernel, m
     assert sorted(kernel.answer()[0] for _ in range(2)) == [1, 2]
 
 
-def test_the_locks_of_a_program_that_was_killed_are_freed_however_many_requests_wait(
+def test_the_flush_of_a_killed_process_is_handled_from_the_queue(
     kernel: Kernel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dfs.mount.server.THREADS_MAX", 2)
@@ -198,7 +198,7 @@ def test_the_locks_of_a_program_that_was_killed_are_freed_however_many_requests_
     assert closed.wait(5)
 
 
-def test_a_thread_goes_on_after_a_bug(kernel: Kernel) -> None:
+def test_a_thread_survives_a_bug(kernel: Kernel) -> None:
     def fail(*_: object) -> None:
         raise ValueError("a bug")
 
@@ -209,9 +209,7 @@ def test_a_thread_goes_on_after_a_bug(kernel: Kernel) -> None:
     assert kernel.answer() == (2, errno.EIO, b"")
 
 
-def test_requests_are_answered_when_the_machine_gives_no_more_threads(
-    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_requests_are_answered_when_no_thread_can_start(kernel: Kernel, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 

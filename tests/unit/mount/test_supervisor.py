@@ -14,13 +14,13 @@ import pytest
 from dfs.client import ClusterAccess
 from dfs.local.ports import free_ports
 from dfs.mount.daemon import Task
-from dfs.mount.holder import TRIAL, Held, python
 from dfs.mount.options import MountOptions
+from dfs.mount.supervisor import TRIAL, Held, python
 
 KERNEL = [int(number) for number in re.findall(r"\d+", platform.release())[:2]]
 HOLDER = """
 import os, signal, sys
-from dfs.mount.holder import Supervisor, new_held
+from dfs.mount.supervisor import Supervisor, new_held
 
 wait = os.waitpid
 
@@ -50,7 +50,7 @@ HANGING = """
 import ctypes, os, signal, sys, threading, time
 if sys.argv[2] == "old" and hasattr(os, "pidfd_open"):
     del os.pidfd_open
-from dfs.mount.holder import Supervisor, new_held
+from dfs.mount.supervisor import Supervisor, new_held
 
 def serve(held):
     if held.crash_count:
@@ -85,7 +85,7 @@ def test_daemon_restarts_while_an_old_thread_hangs(tmp_path: Path, python: str) 
 
 RESTARTED = """
 import os, signal, sys, time
-from dfs.mount.holder import Supervisor, new_held
+from dfs.mount.supervisor import Supervisor, new_held
 
 def serve(held):
     os.write(1, b"served\\n")
