@@ -107,7 +107,10 @@ class Writer:
 
     def _open_file(self) -> None:
         if len(self._files) == OPEN_FILES_MAX:
-            self._sync("close", self._files.pop(self._rng.randrange(1, OPEN_FILES_MAX)), os.close)
+            closing = self._files.pop(self._rng.randrange(1, OPEN_FILES_MAX))
+            if self._rng.random() < 0.5:  # leave a write for the close to commit
+                self._write(closing)
+            self._sync("close", closing, os.close)
         path = self._rng.choice(FILE_PATHS)
         with self._record("open", path=path) as operation:
             file = _Descriptor(os.open(self._root / path, os.O_RDWR), path, operation.begun_s)

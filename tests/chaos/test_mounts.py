@@ -1,0 +1,55 @@
+"""Short chaos runs with two FUSE mounts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dfs.chaos.report import lines
+from tests.support.chaos import mounts
+from tests.support.chaos.faults import sequential_plan
+from tests.support.chaos.mount_checks import KILL_MOUNT, VISIBILITY
+from tests.support.chaos.run import LOAD, run_chaos, select_means
+from tests.support.chaos.sabotage import SYNC_CLOSE
+
+pytestmark = pytest.mark.timeout(400)
+needs_mounts = pytest.mark.skipif(not mounts.is_permitted(), reason=f"mounts require {mounts.REQUIREMENTS}")
+LIGHT = replace(LOAD, think_s=0.2, copy_s=1.0)  # leave the CPU to the mounts
+
+
+@needs_mounts
+def test_mount_guarantees_hold_under_faults(tmp_path: Path) -> None:
+    plan = sequential_plan("kill-leader", "kill-all-masters") + sequential_plan("kill-server", "pause-server")
+    report = run_chaos(1, 12, directory=tmp_path, plan=plan, means=["mounts"], late_s=60, load=LIGHT)
+    text = "\n".join(lines(report))
+    assert report.outcome == "clean", text
+    assert KILL_MOUNT in report.verdict.faults or any(KILL_MOUNT in reason for reason in report.skipped), text
+    checked = [one.checked for one in report.verdict.promises if one.name.startswith("mounts: ")]
+    assert len(checked) == 4
+    assert not any(count.startswith("0 ") for count in checked), text
+
+
+@needs_mounts
+def test_missing_close_to_open_consistency_is_detected(tmp_path: Path) -> None:
+    """With `close=async`, `close` returns before the commit."""
+    for seed in range(1, 5):  # the violation needs a race, which one run may not produce
+        directory, kept = tmp_path / str(seed), tmp_path / f"kept{seed}"
+        directory.mkdir()
+        report = run_chaos(
+            seed, 6 * seed, directory=directory, plan=(), means=["mounts"], without=SYNC_CLOSE, load=LIGHT, keep=kept
+        )
+        violations = [text for one in report.verdict.promises if one.name == VISIBILITY for text in one.broken]
+        if any("close returned before the open" in text for text in violations):
+            assert report.outcome == "broken"
+            assert (kept / "mount1.jsonl").stat().st_size > 0
+            return
+    pytest.fail("\n".join(["the violation was not detected; last report:", *lines(report)]))
+
+
+def test_unavailable_mounts_are_reported_as_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mounts, "is_permitted", lambda: False)
+    means, skipped = select_means(["network", "disks", "clocks"])
+    assert means == []
+    assert "mounts: requires root and FUSE" in skipped
