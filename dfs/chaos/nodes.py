@@ -133,11 +133,18 @@ def empty(directory: Path, kept: str = "") -> None:
 
 
 def fill(filler: Path) -> None:
-    """Extend a file until its disk is completely full."""
-    for size in (FILLER_PIECE_SIZE, 1):
-        with contextlib.suppress(OSError), filler.open("ab", buffering=0) as file:
-            while True:
+    """Extend a file until its disk is completely full.
+
+    The write size adapts in both directions, because the daemon may free megabytes after the first failure.
+    """
+    size = FILLER_PIECE_SIZE
+    with contextlib.suppress(OSError), filler.open("ab", buffering=0) as file:
+        while size:
+            try:
                 file.write(bytes(size))
+                size = min(2 * size, FILLER_PIECE_SIZE)
+            except OSError:
+                size //= 2
 
 
 # --- daemons identified by process ID

@@ -90,7 +90,7 @@ class _Checker:
         for read in self.reads:
             content = read.content
             if content is None:
-                yield f"{self._describe(read)} returned a corrupt header or a wrong size"
+                yield f"{self._describe(read)} returned a corrupt header or a wrong size: {read.sample}"
             elif read.subject not in (0, content.file):
                 yield f"{self._describe(read)} returned the content of file {content.file}"
             else:

@@ -45,6 +45,7 @@ class Operation(msgspec.Struct, kw_only=True):
     sequence: int = 0  # the number written, or the latest write that an fsync or close covers
     is_unlinked: bool = False  # the file had no name when it was read
     content: Content | None = None  # the result of a read; None if the header or the size is wrong
+    sample: str = ""  # the size and first bytes of a read whose `content` is None
     directory: int = 0  # the ID found in the marker
     entries: tuple[str, ...] = ()  # the result of a listing
 

@@ -139,7 +139,11 @@ class Writer:
         with self._record("read", file) as operation:
             if file.subject and self._rng.random() < 0.5:  # make the read reach the daemon
                 os.posix_fadvise(file.fd, 0, 0, os.POSIX_FADV_DONTNEED)
-            operation.content = content = parse(os.pread(file.fd, FILE_SIZE_MAX + 1, 0))
+            data = b""
+            while piece := os.pread(file.fd, FILE_SIZE_MAX, len(data)):  # an I/O error first shows as a short read
+                data += piece
+            operation.content = content = parse(data)
+            operation.sample = "" if content else f"{len(data)} bytes, starting with {data[:24].hex()}"
             operation.is_unlinked = os.fstat(file.fd).st_nlink == 0
             if content is not None and not file.subject:
                 file.subject, file.stride = content.file, content.stride

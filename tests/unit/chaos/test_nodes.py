@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import errno
+import io
 import os
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from dfs.chaos.journal import ResumeProcess, RunCommand
-from dfs.chaos.nodes import SYSTEMD, Commands, Injector, Node, command_nodes, local_nodes, process_node
+from dfs.chaos.nodes import SYSTEMD, Commands, Injector, Node, command_nodes, fill, local_nodes, process_node
 from dfs.chaos.scenario import Action
 from dfs.config import ClusterConfig, load_config
 from dfs.errors import DfsError, InvalidArgument
@@ -154,3 +157,25 @@ def test_paused_process_is_the_journaled_one(config: ClusterConfig, sleeper: sub
             wait_until(lambda: state_of(sleeper.pid) != "T", 30, "it runs again")
         finally:
             successor.kill()
+
+
+def test_fill_needs_few_writes_when_space_is_freed_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Disk(io.RawIOBase):
+        free, freed_later, writes = 3_000_001, 200_000, 0
+
+        def write(self, data: Any) -> int:
+            self.writes += 1
+            if len(data) <= self.free:
+                self.free -= len(data)
+                return len(data)
+            self.free, self.freed_later = self.free + self.freed_later, 0
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+        def close(self) -> None:
+            pass
+
+    disk = Disk()
+    monkeypatch.setattr(Path, "open", lambda *_, **__: disk)
+    fill(Path("filler"))
+    assert disk.free == 0
+    assert disk.writes < 1000
