@@ -12,7 +12,7 @@ from tests.support.chaos import mounts
 from tests.support.chaos.faults import sequential_plan
 from tests.support.chaos.mount_checks import KILL_MOUNT, VISIBILITY
 from tests.support.chaos.run import LOAD, run_chaos, select_means
-from tests.support.chaos.sabotage import SYNC_CLOSE
+from tests.support.chaos.sabotage import MOUNT_COMMIT
 
 pytestmark = pytest.mark.timeout(400)
 needs_mounts = pytest.mark.skipif(not mounts.is_permitted(), reason=f"mounts require {mounts.REQUIREMENTS}")
@@ -32,16 +32,15 @@ def test_mount_guarantees_hold_under_faults(tmp_path: Path) -> None:
 
 
 @needs_mounts
-def test_missing_close_to_open_consistency_is_detected(tmp_path: Path) -> None:
-    """With `close=async`, `close` returns before the commit."""
-    for seed in range(1, 5):  # the violation needs a race, which one run may not produce
+def test_fsync_without_a_commit_is_detected(tmp_path: Path) -> None:
+    for seed in range(1, 5):  # on a busy machine, a short run may have too few reads
         directory, kept = tmp_path / str(seed), tmp_path / f"kept{seed}"
         directory.mkdir()
         report = run_chaos(
-            seed, 6 * seed, directory=directory, plan=(), means=["mounts"], without=SYNC_CLOSE, load=LIGHT, keep=kept
+            seed, 6 * seed, directory=directory, plan=(), means=["mounts"], without=MOUNT_COMMIT, load=LIGHT, keep=kept
         )
         violations = [text for one in report.verdict.promises if one.name == VISIBILITY for text in one.broken]
-        if any("close returned before the open" in text for text in violations):
+        if any("returned before the open" in text for text in violations):
             assert report.outcome == "broken"
             assert (kept / "mount1.jsonl").stat().st_size > 0
             return

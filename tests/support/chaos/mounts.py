@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -35,6 +35,7 @@ from tests.support.chaos.mount_worker import FILES, KEPT, STAGING
 REQUIREMENTS = "root and FUSE"
 ROOT = "/mounts"  # the mounted directory of the cluster
 SETTINGS = {"garbage_grace": "5 s"}  # so that the chunks of an unprotected open file are deleted during the run
+OPTIONS = "timeout=8s"  # short enough that some calls time out while the masters have no quorum
 THINK_S = 0.02  # pause between two steps of a writer
 KILL_INTERVAL_S = (2.0, 8.0)
 WAIT_S = 60.0  # for a daemon to start or exit, or for a worker to finish
@@ -77,10 +78,10 @@ def stop_workers(workers: Collection[subprocess.Popen[bytes]]) -> None:
 class _Mount:
     """One mount. `process` is its supervisor, which restarts the daemon."""
 
-    def __init__(self, cluster: ClusterUnderTest, point: Path, options: str) -> None:
+    def __init__(self, cluster: ClusterUnderTest, point: Path, launcher: Sequence[str]) -> None:
         self.point, self.log = point, point.with_suffix(".log")
         point.mkdir()
-        command = [sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "--path", ROOT, "-o", options]
+        command = [*launcher, sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "--path", ROOT, "-o", OPTIONS]
         environ = {**os.environ, "DFS_CONFIG": str(cluster.config_path)}
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
@@ -130,10 +131,13 @@ class _Mount:
 
 
 class MountClients:
-    """A context manager for two mounts of a cluster, each with a worker process. Its files go into `directory`."""
+    """A context manager for two mounts of a cluster, each with a worker process.
 
-    def __init__(self, cluster: ClusterUnderTest, directory: Path, seed: int, options: str) -> None:
-        self._cluster, self._directory, self._seed, self._options = cluster, directory, seed, options
+    `directory` receives the mount points, logs and histories. `launcher` is a command prefix for `dfs mount`.
+    """
+
+    def __init__(self, cluster: ClusterUnderTest, directory: Path, seed: int, launcher: Sequence[str]) -> None:
+        self._cluster, self._directory, self._seed, self._launcher = cluster, directory, seed, launcher
         self._mounts: list[_Mount] = []
         self._workers: list[subprocess.Popen[bytes]] = []
         self._kills: list[tuple[str, float, float]] = []  # mount, time of the kill, time of the restart
@@ -148,7 +152,7 @@ class MountClients:
         with contextlib.ExitStack() as stack:
             stack.callback(self._kill_all)
             for name in MOUNTS:
-                self._mounts.append(_Mount(self._cluster, self._directory / name, self._options))
+                self._mounts.append(_Mount(self._cluster, self._directory / name, self._launcher))
             for name, mount in zip(MOUNTS, self._mounts, strict=True):
                 mount.wait_started()
                 self._workers.append(start_worker(mount.point, name, self._history(name), self._seed, THINK_S))

@@ -96,8 +96,8 @@ def run_chaos(
         clients = Clients(lambda: cluster.client(timeout_s=CALL_TIMEOUT_S), "/chaos", seed, duration_s, load)
         mounted = None
         if "mounts" in means:
-            options = f"timeout={CALL_TIMEOUT_S:g}s" + (",close=async" if without == sabotage.SYNC_CLOSE else "")
-            mounted = stack.enter_context(mounts.MountClients(cluster, directory / "mounts", seed, options))
+            prefix = launcher(without) if without == sabotage.MOUNT_COMMIT else ()
+            mounted = stack.enter_context(mounts.MountClients(cluster, directory / "mounts", seed, prefix))
         with Monitor(config) as monitor, clients:
             story = run.perform(clients, monitor)
             story.skipped += skipped

@@ -26,13 +26,14 @@ from dfs.master.proposals import ReadIndexQueue
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
 from dfs.master.state.views import ExtentsView
+from dfs.mount.content import Content
 from dfs.net.aio_server import DirectFuture, RequestContext
 from dfs.net.messages import Locate, Message
 from dfs.raft import journal
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 
 SMALL_PAGES = "small_pages"
-SYNC_CLOSE = "sync_close"  # needs no patch: the mount option close=async gives up close-to-open consistency
+MOUNT_COMMIT = "mount_commit"  # applied to the mounts instead of the cluster
 PAGE_PAUSE_S = 0.05  # delay between two Locate pages, so that the file is likely to be replaced in between
 LATE_S = 1.0  # how long a write that was reported as durable is withheld
 
@@ -119,6 +120,12 @@ def _version_pin() -> contextlib.AbstractContextManager[Any]:
     return stack
 
 
+def _mount_commit() -> contextlib.AbstractContextManager[Any]:
+    """Return from fsync and close without committing, unless the file is new. The background commit still runs."""
+    commit = Content.commit
+    return mock.patch.object(Content, "commit", lambda self: None if self.status.size else commit(self))
+
+
 def _small_pages() -> contextlib.AbstractContextManager[Any]:
     """Return one extent per Locate page, so that small files have several pages. This is not a bug."""
     extents = MasterState.extents
@@ -139,7 +146,7 @@ _SAFETIES: dict[str, Callable[[], contextlib.AbstractContextManager[Any]]] = {
 }
 SAFETIES = tuple(_SAFETIES)
 OF_CLIENTS = frozenset({"block_checksums"})
-_PATCHES = {**_SAFETIES, SMALL_PAGES: _small_pages}
+_PATCHES = {**_SAFETIES, SMALL_PAGES: _small_pages, MOUNT_COMMIT: _mount_commit}
 
 
 def without(action: str) -> contextlib.AbstractContextManager[Any]:
