@@ -21,6 +21,7 @@ from dfs.mount.names import Handler, Names
 from dfs.mount.nodes import Node, Nodes
 from dfs.mount.open_directories import OpenDirectories
 from dfs.mount.open_files import Notify, OpenFiles
+from dfs.mount.stale_retries import StaleRetries
 from dfs.net.parts import Kind
 
 _MUTATING: Final = frozenset(
@@ -86,7 +87,7 @@ class Filesystem:
             client.adapter.keep_open()
         self._contents: dict[Node, Content] = {}
         self._feed = ChangeFeed(client, self._nodes, notify)
-        names = Names(client, self._nodes, self._contents, self._feed.expire)
+        names = Names(client, self._nodes, self._contents, self._feed.expire, StaleRetries(handover))
         self._directories = OpenDirectories(client, self._nodes, names, handover)
         self._files = OpenFiles(
             client,

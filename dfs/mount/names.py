@@ -18,6 +18,7 @@ from dfs.mount import protocol as k
 from dfs.mount.client import MountClient
 from dfs.mount.content import Content
 from dfs.mount.nodes import NO_ACLS, Listing, Node, Nodes
+from dfs.mount.stale_retries import StaleRetries
 from dfs.mount.status import DIRTY_VERSION, GrowingStatus, attributes_of, version_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
@@ -25,7 +26,6 @@ VALID_S: Final = 0.7  # one second, together with the age of a cached listing
 TRACKED_VALID_S: Final = 60.0
 LOOKUPS_WITHIN_S: Final = 0.2  # two lookups within this time fetch the directory
 LOOKUPS_IN_ORDER: Final = 4  # this many lookups in ascending order fetch one page of a large directory
-RETRY_WITHIN_S: Final = 10.0  # how long the kernel may take to retry a system call after ESTALE
 VERIFIED_NAMES_MAX: Final = 4  # the most recent names of a hard-linked file that an open verifies
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
@@ -46,11 +46,16 @@ class Names:
     """Thread-safe. Each handler returns the body of its reply, or raises."""
 
     def __init__(
-        self, client: MountClient, nodes: Nodes, contents: Mapping[Node, Content], expire: Callable[[Node, str], None]
+        self,
+        client: MountClient,
+        nodes: Nodes,
+        contents: Mapping[Node, Content],
+        expire: Callable[[Node, str], None],
+        retries: StaleRetries,
     ) -> None:
         """`contents` holds the open files. `expire` invalidates a dentry after the current request."""
         self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
-        self._retrying: dict[int, float] = {}  # by thread ID: when its request failed with ESTALE
+        self.retries = retries
         self.handlers: dict[type[k.Body], Handler] = {
             k.Lookup: self._lookup,
             k.MakeDirectory: self._make_directory,
@@ -199,12 +204,12 @@ class Names:
         parent, name = self._nodes[header.node], body[0]
         while True:
             known = parent.children.get(name)
-            status, asked_s = self.find(parent, name, is_fresh=self._is_retrying(header))
+            status, asked_s = self.find(parent, name, is_fresh=self.retries.is_retry(header))
             if parent.children.get(name) is known:
                 break  # otherwise a local change has overtaken the reply
         if status is not None:
             return (self.entry(parent, name, status, asked_s),)
-        self.end_retry(header)
+        self.retries.end(header)
         return (k.entry(0, None, TRACKED_VALID_S if self._nodes.add_absent(parent, name, asked_s) else VALID_S),)
 
     def find(self, parent: Node, name: str, *, is_fresh: bool = False) -> tuple[FileStatus | None, float]:
@@ -255,30 +260,16 @@ class Names:
         ESTALE the kernel resolves the path again and retries once. The retry always passes: the name referred to its
         file during the system call, or the path is a link in /proc.
         """
-        if self.end_retry(caller):
+        if self.retries.end(caller):
             node.validated = status.path
         elif not self.is_still_named(node, status):
             raise self.retry(caller, node)
 
     def retry(self, caller: k.Header, node: Node) -> errors.Conflict:
         """Return the error that makes the kernel retry a system call, with fresh lookups."""
-        now_s = time.monotonic()
-        for thread, since_s in tuple(self._retrying.items()):
-            if now_s - since_s > RETRY_WITHIN_S:
-                self._retrying.pop(thread, None)
-        self._retrying[caller.pid] = now_s
+        self.retries.begin(caller)
         self._nodes.drop_listings(node)
         return errors.Conflict(f"{node.name!r} was renamed, replaced or deleted by another client")
-
-    def _is_retrying(self, caller: k.Header) -> bool:
-        since_s = self._retrying.get(caller.pid)
-        return since_s is not None and time.monotonic() - since_s <= RETRY_WITHIN_S
-
-    def end_retry(self, caller: k.Header) -> bool:
-        """Return whether a request belongs to the retry of a system call, which ends with it."""
-        is_retrying = self._is_retrying(caller)
-        self._retrying.pop(caller.pid, None)
-        return is_retrying
 
     def is_still_named(self, node: Node, status: FileStatus) -> bool:
         """Return whether the cached names of a file are still valid.

@@ -190,7 +190,7 @@ class OpenFiles:
 
     def _create(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         parent, name, flags = self._names.with_attributes(header), body[0], body[1]
-        self._names.end_retry(header)
+        self._names.retries.end(header)
         try:
             entry, node, status = self._create_entry(header, parent, name, *body[2:])
         except errors.AlreadyExists:

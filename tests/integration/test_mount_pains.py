@@ -34,7 +34,7 @@ def test_stopping_the_cluster_reports_its_mounts(folders: Folders) -> None:
     config.write_text(text.replace("name = dfs", f"name = {folders.cluster.access().cluster}"), "utf-8")
     said = folders.dfs("--config", str(config), "down").splitlines()
     for folder in (folders.first, folders.second):  # other tests may have mounted clusters of this name
-        assert f"still mounted: {folder} (to take it away: dfs umount {folder})" in said
+        assert f"still mounted: {folder} (to unmount: dfs umount {folder})" in said
     config.write_text(text.replace("name = dfs", "name = another"), "utf-8")
     assert "mounted" not in folders.dfs("--config", str(config), "down")
 

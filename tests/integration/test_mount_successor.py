@@ -419,6 +419,24 @@ def test_setgid_inheritance_survives_a_crash(first: Server) -> None:
     second.end()
 
 
+def test_the_retry_of_an_open_is_recognized_after_a_crash(first: Server) -> None:
+    (node, _), request = first.create("f"), k.Open(os.O_RDONLY)
+    first.ask(k.Unlink("f"))
+    with pytest.raises(errors.Conflict):  # as through /proc/self/fd
+        first.ask(request, node)
+    second = first.successor()
+    with pytest.raises(errors.Conflict):  # the first attempt is resent
+        second.ask(request, node, again=first.unique)
+    third = second.successor()
+    third.unique = first.unique
+    third.ask(request, node)
+    fourth = third.successor()
+    fourth.ask(request, node, again=third.unique)
+    with pytest.raises(errors.Conflict):  # a new system call is checked again
+        fourth.ask(request, node)
+    fourth.end()
+
+
 def test_readdir_continues_after_a_crash(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.net.messages.LIST_LIMIT_MAX", 3)
     for number in range(10):

@@ -35,6 +35,7 @@ SENDING: Final = 11  # extra: changes with a lower sequence number are being com
 LOCKS: Final = 14  # the mount's lock holder ID
 ABSENT: Final = 15  # a long-lived negative dentry of the directory `key`
 LOCK_OWNER: Final = 16  # an owner that has locked through the handle `key`
+REFUSAL: Final = 17  # a request of the thread `key` that failed with ESTALE; extra: the request that ended its retry
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RUN_SIZE: Final = 64 * 1024  # spare bytes in a record, so that small sequential writes can extend it
@@ -335,6 +336,14 @@ class HandoverState:
         return self.records.put(ABSENT, directory, 0, name.encode("utf-8", "surrogateescape"))
 
     # --- open files -------------------------------------------------------------------------------------------
+
+    def refusals(self) -> Iterator[tuple[Record, int]]:
+        """Yield the last request of each thread that failed with ESTALE."""
+        return ((record, int.from_bytes(record.body, "little")) for record in self._latest(REFUSAL))
+
+    def save_refusal(self, thread: int, request: int, ended_by: int) -> int:
+        """Record that a request fails with ESTALE; return the slot."""
+        return self.records.put(REFUSAL, thread, ended_by, request.to_bytes(8, "little"))
 
     def new_handle(self) -> int:
         """Return a file or directory handle that no daemon of this mount has used."""
