@@ -16,10 +16,14 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dfs import paths
+from dfs.client import DfsClient
 from dfs.errors import DeadlineExceeded
+from dfs.mount.client import GAP_SIZE_MAX
 from dfs.testing.cluster import wait_until
 from tests.differential.differences import intended
 from tests.differential.mount_steps import NAMES, STAFF, USERS, Case, Step
@@ -28,8 +32,8 @@ WAIT_S = 30.0  # for a change to reach another mount; less than the minute for w
 SHRINK_S = 60.0
 SHRINK_WAIT_S = 2.0  # replaces WAIT_S while shrinking, where a false difference cannot fail a test
 MOUNTS = {"sync": "", "async": "close=async", "low-memory": "memory=1MiB"}  # names and options
-WRITES = ("write", "pwrite", "write_and_fsync", "mmap_write", "copy_file_range")
-XATTR_CALLS = ("setxattr", "getxattr", "listxattr", "removexattr", "set_acl", "set_capability")
+DESCRIPTOR_CALLS = ("write", "pwrite", "read", "pread", "fsync", "close", "fallocate", "copy_file_range")
+BLOCK = GAP_SIZE_MAX  # the mount may store this many zeros on either side of data as data too
 
 
 class Worker:
@@ -84,8 +88,8 @@ class Runner:
     `base` contains the mount points, named as in `MOUNTS`, and the local trees. `outside` is on a third file system.
     """
 
-    def __init__(self, base: Path, outside: Path) -> None:
-        self.base, self.outside = base, outside
+    def __init__(self, base: Path, outside: Path, client: DfsClient) -> None:
+        self.base, self.outside, self.client = base, outside, client
         self._numbers = itertools.count()
         self._idle: list[Worker] = []
 
@@ -159,12 +163,15 @@ class Run:
         self._root, outside = runner.base / name, runner.outside / name
         roots = [runner.base / mount / name for mount in case.mounts]
         self._local_inspector = stack.enter_context(runner.worker(self._root))
-        self._inspectors = [stack.enter_context(runner.worker(root)) for root in roots]
+        self._stack, self._inspectors = stack, dict[str, Worker]()
         self._local, self._mounted = list[Worker](), list[Worker]()
         self._lines: list[str] = []
-        self._active = 0  # the mount of the latest step
-        for index in range(1, len(roots)):
-            self.expect_tree(self._inspectors[index], f"{case.mounts[index]} at the start", wait_s)
+        self._active = case.mounts[0]  # the mount of the latest step
+        self._unnoticed: Step | None = None  # a remote call that the active mount may not know of yet
+        self._uncached = next(mount for mount in MOUNTS if mount not in case.mounts)  # not used before `finish`
+        for mount_name in case.mounts[1:]:
+            inspector, expected = self._inspector(mount_name), self._local_inspector.call("stat", ".")
+            assert _poll(partial(inspector.call, "stat", "."), expected, WAIT_S) == expected
         for uid, mount in case.processes:
             self._local.append(stack.enter_context(runner.worker(self._root, Path(f"{outside}-local"), uid)))
             self._mounted.append(stack.enter_context(runner.worker(roots[mount], Path(f"{outside}-mount"), uid)))
@@ -176,121 +183,209 @@ class Run:
 
     def finish(self) -> None:
         """Compare the trees on the mount in use, and on a mount that has nothing of this case in its caches."""
+        self._await_remote_call()
+        open_files = [(worker, name) for worker in self._local for name in worker.call("open_files")]
+        if any(not worker.call("stat_field", name, "st_nlink") for worker, name in open_files):
+            self._expect_tree(self._active)  # the last chance to read the files that have no name
         for index, worker in enumerate(self._local):
             if worker.call("open_files"):
                 self._step(Step(index, "exit"))
-        self.expect_tree(self._inspectors[self._active], "the same mount")
+        self._expect_tree(self._active)
         self._commit()
-        unused = next(mount for mount in MOUNTS if mount not in self._case.mounts)
-        with self._runner.worker(self._runner.base / unused / self.name) as worker:
-            self._expect_committed(worker, f"{unused}, which had none of it cached")
+        self._expect_committed(self._uncached)
 
     def check_tree_on(self, mount: str) -> None:
-        with self._runner.worker(self._runner.base / mount / self.name) as worker:
-            self.expect_tree(worker, mount)
+        self._inspectors.pop(mount, None)  # its working directory was on the previous mount
+        self._expect_tree(mount)
 
     def leave_mounts(self) -> None:
         """Close all descriptors and working directories, so that the mounts can be unmounted."""
-        for worker in (*self._mounted, *self._inspectors):
+        for worker in (*self._local, *self._mounted, *self._inspectors.values()):
             worker.call("exit")
 
-    def expect_tree(self, worker: Worker, where: str, wait_s: float = 0.0) -> None:
-        expected = self._local_inspector.call("tree", NAMES)
-        found = _poll(lambda: worker.call("tree", NAMES), expected, wait_s)
-        if isinstance(found, str):
-            raise DifferenceError(f"tree {found}", [*self._lines, f"reading the tree on {where} fails: {found}"])
-        if keys := sorted(key for key in {*expected, *found} if expected.get(key) != found.get(key)):
-            lines = [f"  {key}: local {expected.get(key)}, mount {found.get(key)}" for key in keys]
-            raise DifferenceError(
-                min(key.split()[-1] for key in keys), [*self._lines, f"the tree differs on {where}:", *lines]
-            )
+    # --- steps ----------------------------------------------------------------------------------------------
 
     def _step(self, step: Step) -> None:
-        uid, mount = self._case.processes[step.process]
+        uid, index = self._case.processes[step.process]
+        mount = self._case.mounts[index]
+        if mount != self._active or not self._is_independent_of_remote_call(step):
+            self._await_remote_call()
         if mount != self._active and intended("mount-close-to-open"):
             self._switch(mount)
+        if special := {"remote": self._remote, "snapshot": self._snapshot, "restore": self._restore}.get(step.name):
+            special(*step.arguments)
+            return
         expected = self._local[step.process].run(step)
+        if step.name == "fallocate" and expected == "ENOTSUP":  # the reference file system lacks this mode
+            return
         may_lag = len(self._case.mounts) > 1 and step.name in ("flock", "lock") and intended("mount-remote-unlock")
         found = _poll(lambda: self._mounted[step.process].run(step), expected, self._wait_s if may_lag else 0.0)
-        line = f"[{step.process} {USERS[uid]} on {self._case.mounts[mount]}] {step}"
+        if step.name == "layout" and _is_equivalent_layout(expected, found):
+            found = expected
+        if (expected, found) == ("ENOENT", "EACCES") and self._is_in_removed_directory(step):
+            found = expected if intended("mount-remote-rmdir") else found
+        self._compare(step, f"{step.process} {USERS[uid]} on {mount}", expected, found)
+
+    def _is_in_removed_directory(self, step: Step) -> bool:
+        return step.is_relative and self._local[step.process].call("stat_field", "fddir", "st_nlink") == 0
+
+    def _compare(self, step: Step, caller: str, expected: object, found: object) -> None:
+        line = f"[{caller}] {step}"
         if found != expected:
             raise DifferenceError(step.name, [*self._lines, line, f"  local: {expected}", f"  mount: {found}"])
         self._lines.append(line if expected is None else f"{line} = {expected}")
 
+    def _remote(self, name: str, *arguments: object) -> None:
+        """Change a name through another mount, without first committing the dirty data of the active mount."""
+        step, other = Step(0, name, arguments), self._other_mount()
+        self._expect_inodes(other, self._inspector(self._active).call("inodes", NAMES))
+        self._compare(step, f"root on {other}", self._local_inspector.run(step), self._inspector(other).run(step))
+        self._unnoticed = step
+
+    def _is_independent_of_remote_call(self, step: Step) -> bool:
+        """Return whether a step must have the same result before and after its mount learns of the remote call."""
+        if self._unnoticed is None or step.name in DESCRIPTOR_CALLS:
+            return True
+        is_exchange = self._unnoticed.arguments == ("d", "e", "RENAME_EXCHANGE")  # changes nothing inside d or e
+        return is_exchange and step.is_relative and step.name not in ("rename", "link")
+
+    def _await_remote_call(self) -> None:
+        if self._unnoticed is not None:
+            self._unnoticed = None
+            self._expect_inodes(self._active, self._inspector(self._other_mount()).call("inodes", NAMES))
+            self._expect_tree(self._active, self._wait_s, with_content=False)
+
+    def _snapshot(self, name: str) -> None:
+        self._commit()
+        self._expect_committed(self._other_mount())
+        self._runner.client.snapshots.create(f"/{self.name}", name)
+        assert self._local_inspector.call("snapshot", name) is None
+        self._lines.append(f"[library] snapshot({name!r})")
+
+    def _restore(self, name: str, top: str) -> None:
+        """Restore on both sides, and compare which entries have kept their inodes."""
+        if not self._local_inspector.call("is_in_snapshot", name, top):
+            return
+        self._commit()
+        self._expect_committed(self._other_mount())
+        before = self._stored_inodes()
+        self._runner.client.snapshots.restore(f"/{self.name}", name, paths.decode_name(os.fsencode(top[2:])))
+        after = self._stored_inodes()
+        kept = sorted(path for path, _ in before.items() & after.items() if Path(path).is_relative_to(top))
+        expected = sorted(self._local_inspector.call("restore", name, top, kept))
+        self._compare(Step(0, "restore", (name, top)), "library", expected, kept)
+        for mount in (self._active, self._other_mount()):
+            self._expect_inodes(mount, after)
+            self._expect_tree(mount, self._wait_s)
+
     def _commit(self) -> None:
         """Do what a program must do before it expects another machine to see its changes."""
-        workers = zip(self._mounted, self._case.processes, strict=True)
-        results = [worker.call("fsync_writable") for worker, process in workers if process.mount == self._active]
-        if self._case.mounts[self._active] == "async":
-            results.append(self._inspectors[self._active].call("fsync_directory"))
+        results = [self._mounted[index].call("fsync_writable") for index in self._processes_on(self._active)]
+        if self._active == "async":
+            results.append(self._inspector(self._active).call("fsync_directory"))
         if any(results):
             raise DifferenceError("commit", [*self._lines, f"fsync fails: {results}"])
 
-    def _switch(self, mount: int) -> None:
+    def _switch(self, mount: str) -> None:
         """Commit the changes of the active mount, and wait until the other mount has invalidated its caches."""
         self._commit()
         self._lines.append("(fsync of all descriptors)")
-        self._expect_committed(self._inspectors[mount], self._case.mounts[mount])
+        self._expect_committed(mount)
         self._active = mount
 
-    def _expect_committed(self, worker: Worker, where: str) -> None:
+    # --- comparing trees ------------------------------------------------------------------------------------
+
+    def _inspector(self, mount: str) -> Worker:
+        """Return root's worker on a mount. It is a separate process, so closing a file releases no lock of the case."""
+        if mount not in self._inspectors:
+            worker = self._runner.worker(self._runner.base / mount / self.name)
+            self._inspectors[mount] = self._stack.enter_context(worker)
+        return self._inspectors[mount]
+
+    def _other_mount(self) -> str:
+        return next(mount for mount in MOUNTS if mount not in (self._active, self._uncached))
+
+    def _processes_on(self, mount: str) -> list[int]:
+        return [n for n, process in enumerate(self._case.processes) if self._case.mounts[process.mount] == mount]
+
+    def _tree(self, mount: str, *, is_local: bool = False, with_content: bool = True) -> Any:
+        """Describe the tree and the files that are open on a mount, or their local counterparts."""
+        workers = self._local if is_local else self._mounted
+        held = {
+            f"{name} of process {index}": path
+            for index in self._processes_on(mount)
+            for name, path in workers[index].call("open_files").items()
+        }
+        return (self._local_inspector if is_local else self._inspector(mount)).call("tree", NAMES, held, with_content)
+
+    def _stored_inodes(self) -> dict[str, int]:
+        """Return the masters' inode numbers, keyed like the result of the worker's `inodes`."""
+        client, root = self._runner.client, f"/{self.name}"
+        found = {".": client.stat(root).inode}
+        for path, status in client.walk(root):
+            found["." + os.fsdecode(paths.encode_name(path.removeprefix(root)))] = status.inode
+        return found
+
+    def _expect_inodes(self, mount: str, expected: dict[str, int]) -> None:
+        found = _poll(lambda: self._inspector(mount).call("inodes", NAMES), expected, self._wait_s)
+        if found != expected:
+            lines = [f"names or inode numbers differ on {mount}:", f"  expected: {expected}", f"  found: {found}"]
+            raise DifferenceError("inodes", [*self._lines, *lines])
+
+    def _expect_tree(self, mount: str, wait_s: float = 0.0, *, with_content: bool = True) -> None:
+        expected = self._tree(mount, is_local=True, with_content=with_content)
+        found = _poll(lambda: self._tree(mount, with_content=with_content), expected, wait_s)
+        if isinstance(found, str):
+            raise DifferenceError(f"tree {found}", [*self._lines, f"reading the tree on {mount} fails: {found}"])
+        if keys := sorted(key for key in {*expected, *found} if expected.get(key) != found.get(key)):
+            lines = [f"  {key!a}: local {expected.get(key)!a}, mount {found.get(key)!a}" for key in keys]
+            raise DifferenceError(
+                min(key.split()[-1] for key in keys), [*self._lines, f"the tree differs on {mount}:", *lines]
+            )
+
+    def _expect_committed(self, mount: str) -> None:
         """Names and attributes may take time to reach another mount. Once a name has, `open` must see all data."""
-        inodes = self._inspectors[self._active].call("inodes", NAMES)
-        if _poll(lambda: worker.call("inodes", NAMES), inodes, self._wait_s) != inodes:
-            raise DifferenceError("inodes", [*self._lines, f"names or inode numbers differ on {where}"])
-        expected, found = self._local_inspector.call("tree", NAMES), worker.call("tree", NAMES)
-        if found == expected:
-            return
+        active, other = self._inspector(self._active), self._inspector(mount)
+        self._expect_inodes(mount, active.call("inodes", NAMES))
+        expected, found = self._tree(mount, is_local=True), self._tree(mount)
         for key, value in expected.items() if isinstance(found, dict) else ():
             may_lag = not key.endswith(" content") or (value == "b''" and intended("mount-delayed-truncation"))
             if not may_lag and found.get(key) != value:
-                line = f"close-to-open consistency fails on {where}: {key}: local {value}, mount {found.get(key)}"
+                line = f"close-to-open consistency fails on {mount}: {key!a}: local {value}, mount {found.get(key)}"
                 raise DifferenceError("close-to-open", [*self._lines, line])
-        self.expect_tree(worker, where, self._wait_s)
+        if found != expected:
+            self._expect_tree(mount, self._wait_s)
+        if not _poll(lambda: active.call("file_times") == other.call("file_times"), True, self._wait_s):
+            lines = [f"  {name}: {self._inspector(name).call('file_times')}" for name in (self._active, mount)]
+            raise DifferenceError("times", [*self._lines, "the modification times differ between the mounts:", *lines])
 
     def _is_excluded(self, step: Step) -> bool:
         """Return whether a step would run into an intended difference, judging by the state of the local side."""
-        mount = self._case.processes[step.process].mount
-        files = self._local[step.process].call("open_files")
-        names = [argument.partition("/")[0] for argument in step.arguments if isinstance(argument, str)]
-        if unlinked := [files[name][1] for name in names if name in files and not files[name][1].st_nlink]:
-            if any(stat.S_ISDIR(status.st_mode) for status in unlinked) and step.name not in ("open", "close"):
-                return intended("mount-removed-directory")
-            if step.name in XATTR_CALLS:
-                return intended("mount-unlinked-xattrs")
-            if step.name == "fallocate" and step.arguments[1] != "0":
-                return intended("mount-fallocate")
-            if step.name in WRITES and self._case.mounts[mount] == "low-memory":
-                return intended("mount-unlinked-size")
-        if step.name in ("rename", "unlink", "rmdir", "sh") and self._affects_remote_descriptor(step, files):
-            return intended("mount-remote-rename")
-        if step.name == "write_and_fsync" and len(self._case.mounts) > 1:
-            return intended("mount-log-size")
+        if step.name == "write_and_fsync":
+            is_shared = len(self._case.mounts) > 1 or any(other.name == "snapshot" for other in self._case.steps)
+            return is_shared and intended("mount-log-size")
         if step.name in ("chown", "lchown") and step.arguments[1:] == (-1, -1):
             mode = self._local[step.process].call("stat_field", step.arguments[0], "st_mode")
             return isinstance(mode, int) and bool(mode & (stat.S_ISUID | stat.S_ISGID)) and intended("mount-chown-noop")
-        if step.name == "fallocate" and step.arguments[0] in files and "PUNCH_HOLE" in step.arguments[1]:
-            # Local file systems disagree on whether a hole past the end of the file changes its mtime.
-            return step.arguments[2] >= files[step.arguments[0]][1].st_size
+        if step.name == "fallocate" and "KEEP_SIZE" in step.arguments[1]:
+            # Local file systems disagree on whether a range past the end of the file changes its mtime.
+            size = self._local[step.process].call("stat_field", step.arguments[0], "st_size")
+            return isinstance(size, int) and step.arguments[2] >= size
         return False
 
-    def _affects_remote_descriptor(self, step: Step, files: dict[str, Any]) -> bool:
-        """Return whether a step may rename or remove a file that is open on another mount, or a directory above it."""
-        mount = self._case.processes[step.process].mount
-        remote = [
-            Path(path)
-            for worker, process in zip(self._local, self._case.processes, strict=True)
-            if process.mount != mount
-            for path, _, _ in worker.call("open_files").values()
-        ]
-        if step.name == "sh":
-            return bool(remote)
-        for target in step.arguments[:2]:
-            first, _, rest = target.partition("/")
-            path = Path(files[first][0], rest) if first in files else self._root / target
-            if any(other.is_relative_to(Path(os.path.realpath(path.parent), path.name)) for other in remote):
-                return True
+
+def _is_equivalent_layout(local: Any, mounted: Any) -> bool:
+    """Return whether the mount's holes contain only zeros and include the local holes, and st_blocks agrees with them.
+
+    The mount may report more holes, because a local file system allocates whole blocks and fills holes when it copies.
+    """
+    if isinstance(local, str) or isinstance(mounted, str):
         return False
+    ranges, allocated, nonzero, nonzero_in_holes = mounted
+    allowed = {block for start, end in local[0] for block in range(start // BLOCK - 1, end // BLOCK + 2)}
+    allowed.add(0)  # a short file that consists of zeros
+    blocks = {block for start, end in ranges for block in range(start // BLOCK, (end - 1) // BLOCK + 1)}
+    return not nonzero_in_holes and blocks <= allowed and nonzero <= allocated <= len(allowed) * BLOCK
 
 
 def _poll(get: Callable[[], Any], expected: object, wait_s: float) -> Any:

@@ -8,8 +8,10 @@ a call fail, and error numbers are compared like any other result. Every subsequ
 from __future__ import annotations
 
 import importlib
+import os
 import pkgutil
 import random
+import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -19,7 +21,6 @@ import dfs.client
 import dfs.master
 import dfs.mount
 import dfs.net
-from tests.differential.differences import intended
 
 CHUNK_SIZE = 2 * 1024 * 1024
 THRESHOLDS = range(512, 4 * 1024 * 1024 + 1)  # larger constants limit memory, not the handling of one file
@@ -27,6 +28,23 @@ ALICE, BOB, STAFF, OTHERS = 61001, 61002, 61003, 61004  # both users are in STAF
 USERS = {0: "root", ALICE: "alice", BOB: "bob"}
 FILES, DIRECTORIES = ("a", "b", "c"), ("d", "e")
 NAMES = (*FILES, *DIRECTORIES, "link", "pipe")
+UNUSUAL_NAMES = (
+    b"caf\xe9",  # Latin-1
+    "caf\N{LATIN SMALL LETTER E WITH ACUTE}".encode(),
+    "caf\U0010fee9".encode(),  # valid UTF-8 that equals the stored form of the first name
+    b"\xed\xa0\x80\xc0\x80",  # a surrogate and an overlong sequence
+    b"\x01 \n\\*",
+    b"\xff" * 255,
+    b"\xff" * 256,  # too long
+)
+FALLOCATE_MODES = (
+    "0",
+    "KEEP_SIZE",
+    "KEEP_SIZE|PUNCH_HOLE",
+    "KEEP_SIZE|PUNCH_HOLE",
+    "ZERO_RANGE",
+    "KEEP_SIZE|ZERO_RANGE",
+)
 MODES = ("644", "600", "755", "666", "777", "444", "640", "664", "6777", "4755", "2775", "2666", "6666", "000")
 DIRECTORY_MODES = ("777", "777", "755", "2777", "1777", "2775", "700")
 XATTRS = ("user.one", "user.one", "user.two", "trusted.one", "security.one")
@@ -42,11 +60,20 @@ class Process(NamedTuple):
 
 
 class Step(NamedTuple):
-    """One call of `mount_worker`, made by the process with this index."""
+    """One call of `mount_worker`, made by the process with this index.
+
+    The runner itself implements "snapshot", "restore" and "remote". The arguments of "remote" are another call, which
+    root makes through a different mount while the process's own mount may have dirty data.
+    """
 
     process: int
     name: str
     arguments: tuple[Any, ...] = ()
+
+    @property
+    def is_relative(self) -> bool:
+        """Whether a path argument is relative to the directory descriptor."""
+        return any(isinstance(argument, str) and argument.startswith("fddir/") for argument in self.arguments)
 
     def __str__(self) -> str:
         return f"{self.name}({', '.join(map(repr, self.arguments))})"
@@ -88,7 +115,12 @@ class _Generator:
         self.sizes = rng.sample(thresholds(), 2)
         self.files = list(FILES[: rng.randint(1, 3)])  # few names, so that operations interact
         self.files += rng.sample(["d/a", "d/b", "e/a", "d/e/a", "link"], rng.randint(0, 2))
+        if self.chance(0.4):
+            first = rng.randrange(len(UNUSUAL_NAMES))
+            self.files += map(os.fsdecode, UNUSUAL_NAMES[first : first + 2])
         self.existing: list[str] = []
+        self.opened = {"fddir": "d"}  # the path with which each descriptor was last opened, by any process
+        self.snapshots = 0
         self.descriptors: list[list[str]] = [[] for _ in processes]  # the most recently opened is last
         self.has_directory = [False for _ in processes]
 
@@ -96,6 +128,9 @@ class _Generator:
         weights: dict[Any, float] = {self.open: 3, self.close: 1.5, self.write: 4, self.read: 2, self.inspect: 2}
         for family in (self.resize, self.copy, self.attribute, self.attribute, self.xattr, self.name, self.lock):
             weights[family] = weights.get(family, 0) + self.pick([0, 1, 2, 6])
+        for family in (self.link, self.detach, self.remote):
+            weights[family] = self.pick([0, 1, 3])
+        weights[self.snapshot] = self.pick([0, 0, 2]) * (3 if with_programs else 1)
         if with_programs:
             weights[self.program] = 2 * sum(weights.values())
         for directory in ("d", "e", "d/e"):
@@ -153,7 +188,7 @@ class _Generator:
         return self.pick([-1, -1, 0, ALICE, ALICE, BOB]), self.pick([-1, 0, ALICE, STAFF, STAFF, OTHERS])
 
     def time_ns(self) -> int:
-        return self.rng.randrange(10**15) * (1000 if intended("mount-nanoseconds") else 1)
+        return self.rng.randrange(10**18)
 
     def acl(self) -> str:
         owner, named, group, mask, other = (self.pick([7, 6, 6, 4, 0]) for _ in range(5))
@@ -166,16 +201,20 @@ class _Generator:
     def open(self) -> tuple[Any, ...]:
         if self.chance(0.12):
             self.has_directory[self.process] = True
-            return "open", "fddir", self.directory(), "O_RDONLY|O_DIRECTORY"
+            self.opened["fddir"] = self.directory()
+            return "open", "fddir", self.opened["fddir"], "O_RDONLY|O_DIRECTORY"
         known, name = self.descriptors[self.process], f"fd{self.rng.randrange(3)}"
         source = self.fd()
         known[:] = [*(other for other in known if other != name), name]
         if len(known) > 1 and self.chance(0.1):
             return "dup", name, source
+        if self.chance(0.1):
+            flags = self.pick(["O_RDWR", "O_RDWR", "O_WRONLY|O_APPEND", "O_RDWR|O_EXCL"]) + "|O_TMPFILE"
+            return "open", name, self.pick([".", self.directory()]), flags, self.pick(["666", self.pick(MODES)])
         flags = [self.pick(["O_RDWR"] * 5 + ["O_WRONLY", "O_RDONLY"])]
         chances = {"O_CREAT": 0.8, "O_TRUNC": 0.2, "O_APPEND": 0.2, "O_EXCL": 0.05, "O_SYNC": 0.04, "O_NOFOLLOW": 0.05}
         flags += [flag for flag, probability in chances.items() if self.chance(probability)]
-        path = self.new_file() if "O_CREAT" in flags else self.file()
+        path = self.opened[name] = self.new_file() if "O_CREAT" in flags else self.file()
         return "open", name, self.relative(path), "|".join(flags), self.pick(["666", "666", self.pick(MODES)])
 
     def close(self) -> tuple[Any, ...]:
@@ -206,6 +245,7 @@ class _Generator:
                 ("pread", self.fd(), 0, 4 * THRESHOLDS.stop),
                 ("lseek", self.fd(), self.offset(), "SEEK_SET"),
                 ("lseek", self.fd(), 0, self.pick(["SEEK_END", "SEEK_CUR"])),
+                ("layout", self.fd()),
             ]
         )
 
@@ -225,8 +265,7 @@ class _Generator:
     def resize(self) -> tuple[Any, ...]:
         if self.chance(0.6):
             return "truncate", self.fd() if self.chance(0.7) else self.file(), self.offset()
-        modes = ["0", "KEEP_SIZE|PUNCH_HOLE", *([] if intended("mount-fallocate") else ["KEEP_SIZE", "ZERO_RANGE"])]
-        return "fallocate", self.fd(), self.pick(modes), self.offset(), self.size()
+        return "fallocate", self.fd(), self.pick(FALLOCATE_MODES), self.offset(), self.size()
 
     def copy(self) -> tuple[Any, ...]:
         source = self.pick(self.descriptors[self.process] or ["fd0"])
@@ -256,14 +295,14 @@ class _Generator:
 
     def name(self) -> tuple[Any, ...]:
         if self.chance(0.4):
-            flags = "RENAME_NOREPLACE" if self.chance(0.15) else "0"
+            flags = self.pick(["0", "0", "0", "0", "RENAME_NOREPLACE", "RENAME_EXCHANGE"])
             return "rename", self.relative(self.file()), self.relative(self.new_file()), flags
         return self.pick(
             [
                 ("unlink", self.relative(self.file())),
                 ("unlink", self.relative(self.file())),
-                ("rename", self.directory(), self.directory()),
-                ("rename", *self.rng.sample([self.file(), self.directory()], 2)),
+                ("rename", self.directory(), self.directory(), self.pick(["0", "RENAME_EXCHANGE"])),
+                ("rename", *self.rng.sample([self.file(), self.directory()], 2), self.pick(["0", "RENAME_EXCHANGE"])),
                 ("mkdir", self.relative(self.directory()), self.pick(DIRECTORY_MODES)),
                 ("rmdir", self.relative(self.directory())),
                 ("symlink", self.pick([*FILES, "d", "d/a"]), self.relative("link")),  # never leaves the tree
@@ -271,6 +310,37 @@ class _Generator:
                 self.pick([("mkfifo", self.relative("pipe"), self.pick(MODES)), ("unlink", self.relative("pipe"))]),
             ]
         )
+
+    def link(self) -> tuple[Any, ...]:
+        if self.chance(0.1):  # a FIFO never gets the name of a regular file, because opening it would block
+            return self.pick([("link", "pipe", "d/pipe"), ("link", self.directory(), self.new_file())])
+        source = self.fd() if self.chance(0.4) else self.relative(self.file())
+        return "link", source, self.relative(self.pick([self.new_file(), "e/b", "d/c"]))
+
+    def detach(self) -> tuple[Any, ...]:
+        """Rename, replace or remove a file or directory that is probably open."""
+        file, directory = self.opened.get(self.fd(), "a"), self.opened["fddir"]
+        return self.pick(
+            [
+                ("unlink", file),
+                ("unlink", file),
+                ("rename", file, self.new_file(), self.pick(["0", "0", "RENAME_EXCHANGE"])),
+                ("rename", self.file(), file),
+                ("rename", "d", "e", "RENAME_EXCHANGE"),
+                self.pick([("rename", directory, self.directory()), ("rename", self.directory(), directory)]),
+                self.pick([("rmdir", directory), ("mkdir", directory, "777")]),
+            ]
+        )
+
+    def remote(self) -> tuple[Any, ...]:
+        return "remote", *(self.detach() if self.chance(0.8) else ("link", self.file(), self.new_file()))
+
+    def snapshot(self) -> tuple[Any, ...]:
+        if not self.snapshots or self.chance(0.2):
+            self.snapshots += 1
+            return "snapshot", f"s{self.snapshots}"
+        top = self.pick([".", ".", "./d", f"./{self.file().partition('/')[0]}"])
+        return "restore", f"s{self.rng.randint(1, self.snapshots)}", top
 
     def lock(self) -> tuple[Any, ...]:
         if self.chance(0.3):
@@ -281,17 +351,20 @@ class _Generator:
 
     def program(self) -> tuple[Any, ...]:
         """$OUTSIDE is a directory on another file system, so `mv` to and from it copies."""
-        old, new, size, mode = self.file(), self.new_file(), self.size(), self.pick(MODES)
+        old, new = shlex.quote(self.file()), shlex.quote(self.new_file())
+        size, mode = self.size(), self.pick(MODES)
         source, target = self.rng.sample(["d", "e", "$OUTSIDE/d"], 2)
         uid, gid = (max(number, 0) for number in self.owner())
         text = f"seq {self.seed()} 9999999 | head -c {size}"
         stage = f"rm -f $OUTSIDE/f; {text} >$OUTSIDE/f; chown {uid}:{gid} $OUTSIDE/f; chmod {mode} $OUTSIDE/f"
-        stage += f"; touch -d @{self.time_ns() // 10**9}.5 $OUTSIDE/f"
+        stage += f"; touch -d @{self.time_ns() // 10**9}.123456789 $OUTSIDE/f"
         preserve = self.pick(["", "-p", "-a", "--sparse=always", "--reflink=never", "--remove-destination", "-b"])
         archive = "-c --sort=name --acls --xattrs"
         tar = self.pick(["", "-p", "-p --acls --xattrs", "--overwrite"])
         # -I and -c: the default comparison of modification times would depend on the speed of the test.
         rsync = self.pick(["-aI", "-ac", "-aAXc", "-aI --inplace", "-ac --delete", "-rI", "-aIS", "-aI --no-W"])
+        links = "-H --no-inc-recursive"  # otherwise rsync hangs, on any file system, if the target is not writable
+        linked = f"mkdir -p {source} {target}; cp -pT {old} {source}/b; ln -fT {source}/b {source}/c"
         return "sh", self.pick(
             [
                 f"{text} >{new}",
@@ -314,5 +387,10 @@ class _Generator:
                 f"mkdir -p {source} {target}; tar -C {source} {archive} . | tar -C {target} -x {tar}",
                 f"mkdir -p {source}; rsync {rsync} {source}/ {target}",
                 f"rm -rf {target}; mv -fT {source} {target}; mkdir -m 777 {source}",
+                f"ln -fT {old} {new}",
+                f"{linked}; cp -{self.pick(['a', 'al', 'alf'])}T {source} {target}",
+                f"{linked}; tar -C {source} {archive} -S . | tar -C {target} -x {tar}",
+                f"{linked}; rsync {links} {rsync} {source}/ {target}",
+                f"{linked}; rm -rf {target}; rsync -a {links} --link-dest=$(realpath {source}) {source}/ {target}",
             ]
         )

@@ -16,13 +16,14 @@ import mmap
 import os
 import pickle
 import random
+import shutil
 import stat
 import struct
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 EXPLICIT_BEFORE_NS = 1_500_000_000 * 10**9  # generated times are earlier; later ones come from the clock
 FLOCK = struct.Struct("hhqqi4x")
@@ -34,11 +35,13 @@ CONSTANTS = {
     "0": 0,
     "KEEP_SIZE": 1,
     "PUNCH_HOLE": 2,
+    "COLLAPSE_RANGE": 8,
     "ZERO_RANGE": 16,
+    "INSERT_RANGE": 32,
     "RENAME_NOREPLACE": 1,
     "RENAME_EXCHANGE": 2,
 }
-AT_FDCWD = -100
+AT_FDCWD, AT_SYMLINK_FOLLOW = -100, 0x400
 
 libc = ctypes.CDLL(None, use_errno=True)
 descriptors: dict[str, int] = {}
@@ -96,9 +99,9 @@ def attributes(status: os.stat_result) -> dict[str, object]:
         "owner": f"{status.st_uid}:{status.st_gid}",
         "mtime": status.st_mtime_ns if status.st_mtime_ns < EXPLICIT_BEFORE_NS else "recent",
     }
-    if not stat.S_ISDIR(status.st_mode):  # local file systems disagree on both for a directory
-        found |= {"size": status.st_size, "links": status.st_nlink}
-    return found
+    if stat.S_ISDIR(status.st_mode):  # local file systems disagree on its size and link count
+        return found | {"removed": not status.st_nlink}
+    return found | {"size": status.st_size, "links": status.st_nlink}
 
 
 # --- descriptors and data -----------------------------------------------------------------------------------
@@ -173,8 +176,34 @@ def set_flags(name: str, flags: str) -> None:
 
 
 @call
-def fsync(name: str) -> None:
+def fsync(name: str) -> str | None:
+    before_ns = os.fstat(fd(name)).st_mtime_ns
     os.fsync(fd(name))
+    return None if os.fstat(fd(name)).st_mtime_ns == before_ns else "the modification time changed"
+
+
+@call
+def layout(name: str) -> tuple[list[tuple[int, int]], int, int, int]:
+    """Return the data ranges, the bytes that st_blocks reports, and the nonzero bytes in total and in the holes."""
+    number, status = fd(name), os.fstat(fd(name))
+    position, ranges, end = os.lseek(number, 0, os.SEEK_CUR), [], 0
+    try:
+        while True:
+            start = os.lseek(number, end, os.SEEK_DATA)
+            end = os.lseek(number, start, os.SEEK_HOLE)
+            if not start < end <= status.st_size:
+                raise OSError(errno.ERANGE, name)
+            ranges.append((start, end))
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+    finally:
+        os.lseek(number, position, os.SEEK_SET)
+    content = bytearray(os.pread(number, status.st_size + 1, 0))
+    nonzero = len(content) - content.count(0)
+    for start, end in ranges:
+        content[start:end] = bytes(end - start)
+    return ranges, status.st_blocks * 512, nonzero, len(content) - content.count(0)
 
 
 @call
@@ -299,7 +328,10 @@ def readlink(target: str) -> str:
 
 @call
 def link(source: str, target: str) -> None:
-    os.link(source, target)
+    """A descriptor as the source is linked through /proc, which needs no privilege."""
+    (old, old_at), (new, new_at) = at(source), at(target)
+    old, flags = (old, 0) if old else (f"/proc/self/fd/{old_at}", AT_SYMLINK_FOLLOW)
+    checked(libc.linkat(old_at or AT_FDCWD, os.fsencode(old), new_at or AT_FDCWD, os.fsencode(new), flags))
 
 
 @call
@@ -364,12 +396,9 @@ def start(directory: str, outside: str, uid: int, groups: Sequence[int]) -> None
 
 
 @call
-def open_files() -> dict[str, tuple[str, os.stat_result, int]]:
-    """Return the path, status and flags of each descriptor."""
-    return {
-        name: (str(Path(f"/proc/self/fd/{number}").readlink()), os.fstat(number), fcntl.fcntl(number, fcntl.F_GETFL))
-        for name, number in descriptors.items()
-    }
+def open_files() -> dict[str, str]:
+    """Return, for each descriptor, a path by which another process can open its file."""
+    return {name: f"/proc/{os.getpid()}/fd/{number}" for name, number in descriptors.items()}
 
 
 @call
@@ -401,25 +430,139 @@ def walk(path: str, names: Sequence[str]) -> Iterator[tuple[str, os.stat_result]
                 yield f"{path}/{name} (not listed)", os.lstat(f"{path}/{name}")
 
 
+def xattrs(path: str, *, follow: bool = False) -> dict[str, bytes]:
+    names = set(os.listxattr(path, follow_symlinks=follow)) - {"security.selinux"}
+    return {name: os.getxattr(path, name, follow_symlinks=follow) for name in names}
+
+
+def describe(path: str, status: os.stat_result, *, with_content: bool = True) -> dict[str, object]:
+    facts, is_symlink = attributes(status), stat.S_ISLNK(status.st_mode)
+    if is_symlink:
+        facts["target"] = str(Path(path).readlink())
+    elif stat.S_ISREG(status.st_mode) and with_content:
+        facts["content"] = digest(Path(path).read_bytes())
+    return facts | {name: value.hex() for name, value in xattrs(path, follow=not is_symlink).items()}
+
+
 @call
 def inodes(names: Sequence[str]) -> dict[str, int]:
     return {path: status.st_ino for path, status in walk(".", names)}
 
 
 @call
-def tree(names: Sequence[str]) -> dict[str, object]:
-    """Return everything that is compared of all files, under keys such as "./a mode"."""
+def file_times() -> dict[str, int]:
+    return {path: status.st_mtime_ns for path, status in walk(".", ()) if stat.S_ISREG(status.st_mode)}
+
+
+@call
+def tree(names: Sequence[str], held: dict[str, str], with_content: bool) -> dict[str, object]:
+    """Return everything that is compared of all files, under keys such as "./a mode".
+
+    `held` maps labels to the /proc paths of open descriptors. A further name or a descriptor of a file that is already
+    described is recorded as an alias, so the result shows which of them share an inode.
+    """
+    files = [(path, path, status) for path, status in walk(".", names)]
+    files += [(label, path, Path(path).stat()) for label, path in sorted(held.items())]
     found: dict[str, object] = {}
-    for path, status in walk(".", names):
-        facts = attributes(status)
-        if stat.S_ISREG(status.st_mode):
-            facts["content"] = digest(Path(path).read_bytes())
-        elif stat.S_ISLNK(status.st_mode):
-            facts["target"] = str(Path(path).readlink())
-        for name in set(os.listxattr(path, follow_symlinks=False)) - {"security.selinux"}:
-            facts[name] = os.getxattr(path, name, follow_symlinks=False).hex()
-        found |= {f"{path} {key}": value for key, value in facts.items()}
+    first: dict[int, str] = {}
+    for label, path, status in files:
+        if first.setdefault(status.st_ino, label) == label:
+            facts = describe(path, status, with_content=with_content)
+        else:
+            facts = attributes(status) | {"alias": first[status.st_ino]}
+        found |= {f"{label} {key}": value for key, value in facts.items()}
     return found
+
+
+# --- snapshots of the local directory -----------------------------------------------------------------------
+
+
+class Saved(NamedTuple):
+    status: os.stat_result
+    facts: dict[str, object]
+    xattrs: dict[str, bytes]
+    content: bytes
+
+
+snapshots: dict[str, dict[str, Saved]] = {}
+
+
+@call
+def snapshot(name: str) -> None:
+    snapshots[name] = {}
+    for path, status in walk(".", ()):
+        os.open(path, os.O_PATH | os.O_NOFOLLOW)  # stays open, so that the inode number is not reused
+        content = Path(path).read_bytes() if stat.S_ISREG(status.st_mode) else b""
+        snapshots[name][path] = Saved(status, describe(path, status), xattrs(path), content)
+
+
+@call
+def is_in_snapshot(name: str, path: str) -> bool:
+    return path in snapshots.get(name, ())
+
+
+@call
+def restore(name: str, top: str, kept_by_cluster: Sequence[str]) -> list[str]:
+    """Restore the subtree at `top`: unchanged entries stay, all others are replaced. Return the paths that stayed."""
+    wanted = {path: saved for path, saved in snapshots[name].items() if Path(path).is_relative_to(top)}
+    kept: list[str] = []
+    for path, status in list(walk(top, ())) if os.path.lexists(top) else ():
+        if not os.path.lexists(path):
+            continue
+        if path in wanted and stays(path, status, wanted[path], path == top, path in kept_by_cluster):
+            kept.append(path)
+        elif stat.S_ISDIR(status.st_mode):
+            shutil.rmtree(path)
+        else:
+            Path(path).unlink()
+    restored = {wanted[path].status.st_ino: path for path in kept}
+    for path, saved in wanted.items():
+        if path in kept:
+            continue
+        if stat.S_ISDIR(saved.status.st_mode):
+            Path(path).mkdir()
+        elif restored.setdefault(saved.status.st_ino, path) != path:
+            os.link(restored[saved.status.st_ino], path, follow_symlinks=False)
+        else:
+            create_file(path, saved)
+    for path, saved in wanted.items():
+        if stat.S_ISDIR(saved.status.st_mode):
+            set_attributes(path, saved)
+    return kept
+
+
+def stays(path: str, status: os.stat_result, saved: Saved, is_top: bool, is_kept_by_cluster: bool) -> bool:
+    """A file that was changed and then changed back may stay or be replaced, so the cluster's choice applies."""
+    is_same = status.st_ino == saved.status.st_ino
+    if stat.S_ISDIR(status.st_mode):
+        return is_same or (is_top and stat.S_ISDIR(saved.status.st_mode))
+    if not is_same or describe(path, status) | {"links": 0} != saved.facts | {"links": 0}:
+        return False
+    return is_kept_by_cluster or (status.st_ctime_ns == saved.status.st_ctime_ns and status.st_nlink == 1)
+
+
+def create_file(path: str, saved: Saved) -> None:
+    if stat.S_ISLNK(saved.status.st_mode):
+        Path(path).symlink_to(str(saved.facts["target"]))
+    elif stat.S_ISFIFO(saved.status.st_mode):
+        os.mkfifo(path)
+    else:
+        Path(path).write_bytes(saved.content)
+    set_attributes(path, saved)
+
+
+def set_attributes(path: str, saved: Saved) -> None:
+    os.lchown(path, saved.status.st_uid, saved.status.st_gid)
+    for name in xattrs(path):
+        os.removexattr(path, name, follow_symlinks=False)
+    for name, value in saved.xattrs.items():
+        os.setxattr(path, name, value, follow_symlinks=False)
+    if not stat.S_ISLNK(saved.status.st_mode):
+        Path(path).chmod(stat.S_IMODE(saved.status.st_mode))
+    os.utime(path, ns=(saved.status.st_atime_ns, saved.status.st_mtime_ns), follow_symlinks=False)
+
+
+# --- the process --------------------------------------------------------------------------------------------
 
 
 def reply(result: object) -> None:

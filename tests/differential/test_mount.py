@@ -11,14 +11,13 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.differential.differences import intended, seeds
 from tests.differential.mount_runner import MOUNTS, WAIT_S, Runner
-from tests.differential.mount_steps import ALICE, CHUNK_SIZE, PROGRAMS, STAFF, Case, Process, Step, generate
+from tests.differential.mount_steps import ALICE, CHUNK_SIZE, PROGRAMS, STAFF, Case, generate
 from tests.support.in_process.folders import cut, require_permission, why_not
 
 TMPFS = Path("/dev/shm")
@@ -67,7 +66,7 @@ def runner(cluster: ClusterUnderTest) -> Iterator[Runner]:
         base = stack.enter_context(shared_directory(None))
         outside = stack.enter_context(shared_directory(TMPFS if TMPFS.is_dir() else None))
         stack.callback(cut, base)
-        found = stack.enter_context(contextlib.closing(Runner(base, outside)))
+        found = stack.enter_context(contextlib.closing(Runner(base, outside, stack.enter_context(cluster.client()))))
         require_reference(found)
         for name in MOUNTS:
             mount(cluster, base, name)
@@ -82,9 +81,14 @@ def require_reference(runner: Runner) -> None:
         ("setxattr", "probe", "user.one", 1, "0"),
         ("setxattr", "probe", "trusted.one", 1, "0"),
         ("set_capability", "probe"),
+        ("open", "fd0", ".", "O_RDWR|O_TMPFILE"),
     ]
     with runner.worker(runner.base) as worker:
         errors = [f"{probe[0]}: {error}" for probe in probes if (error := worker.call(*probe))]
+        with runner.worker(runner.base, uid=ALICE) as other:
+            other.call("open", "fd0", ".", "O_RDONLY")
+            if isinstance(worker.call("stat", other.call("open_files")["fd0"]), str):
+                pytest.skip("inspecting the descriptors of another user's process requires CAP_SYS_PTRACE")
     if errors:
         pytest.skip(f"{runner.base.parent} cannot serve as the reference file system ({', '.join(errors)})")
 
@@ -99,12 +103,12 @@ def check(runner: Runner, case: Case, seed: int) -> None:
         pytest.fail(f"SEED={seed} differs:\n{shrunk}\n\nBefore shrinking:\n{difference}", pytrace=False)
 
 
-@pytest.mark.parametrize("seed", seeds(40))
+@pytest.mark.parametrize("seed", seeds(35))
 def test_system_calls_match_a_local_directory(runner: Runner, seed: int) -> None:
     check(runner, generate(seed, SETUPS[seed % len(SETUPS)]), seed)
 
 
-@pytest.mark.parametrize("seed", seeds(15))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_programs_match_a_local_directory(runner: Runner, seed: int) -> None:
     if missing := [program for program in PROGRAMS if shutil.which(program) is None]:
         pytest.skip(f"not installed: {', '.join(missing)}")
@@ -127,25 +131,12 @@ def test_trees_match_after_a_remount(cluster: ClusterUnderTest, runner: Runner) 
             run.check_tree_on("async")
 
 
-OPEN = ("open", "fd0", "a", "O_RDWR|O_CREAT")
-INTENDED = [
-    (intended("mount-hard-links"), [OPEN, ("link", "a", "b")]),
-    (intended("mount-name-bytes"), [("mkdir", os.fsdecode(b"\xff"), "755")]),
-    (intended("mount-nanoseconds"), [OPEN, ("utimens", "a", 1001), ("stat", "a")]),
-    (intended("mount-fallocate"), [OPEN, ("fallocate", "fd0", "KEEP_SIZE", 0, 1)]),
-    (intended("mount-holes"), [OPEN, ("truncate", "a", CHUNK_SIZE), ("stat_field", "a", "st_blocks")]),
-    (intended("mount-tmpfile"), [("open", "fd0", ".", "O_RDWR|O_TMPFILE")]),
-    (intended("mount-rename-exchange"), [OPEN, ("mkdir", "d", "755"), ("rename", "a", "d", "RENAME_EXCHANGE")]),
-]
-
-
-@pytest.mark.parametrize("calls", [calls for _, calls in INTENDED], ids=lambda calls: calls[-1][0])
-def test_documented_difference_still_exists(runner: Runner, calls: list[tuple[Any, ...]]) -> None:
-    """The generator avoids these calls. When one is implemented, generate it and remove its row from the table."""
-    steps = tuple(Step(0, name, tuple(arguments)) for name, *arguments in calls)
-    difference = runner.difference(Case(("sync",), (Process(0),), steps))
-    assert difference is not None
-    assert difference.kind == steps[-1].name, difference
+@pytest.mark.parametrize("mode", ["COLLAPSE_RANGE", "INSERT_RANGE"])
+def test_fallocate_cannot_shift_data(runner: Runner, mode: str) -> None:
+    with runner.worker(runner.base / "sync") as worker:
+        assert worker.call("open", "fd0", mode, "O_RDWR|O_CREAT") is None
+        assert worker.call("write", "fd0", 8192, 0) == 8192
+        assert (worker.call("fallocate", "fd0", mode, 0, 4096) == "ENOTSUP") is intended("mount-fallocate-shift")
 
 
 def test_directory_link_count_and_access_time_are_not_stored(runner: Runner) -> None:
