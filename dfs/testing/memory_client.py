@@ -199,7 +199,9 @@ class MemoryClient(MemoryPacking):
             status = self._status(path, node)
             files = status.file_count if status.kind is Kind.DIRECTORY else 1
             removed = {key: self.nodes.pop(key) for key in self._below(path)}
-            if skip_trash or (status.link_count > 1 and any(other is node for other in self.nodes.values())):
+            if status.link_count > 1 and any(other is node for other in self.nodes.values()):
+                return DeleteReply(status.kind, 0, status.size, 0, 0)
+            if skip_trash:
                 return DeleteReply(status.kind, files, status.size, 0, 0)
             self._last_trash_id += 1
             now_ms = self._tick()

@@ -168,11 +168,11 @@ def test_only_a_single_complete_request_takes_the_fast_path() -> None:
         def asked(path: str, request_id: int) -> bytes:
             return encode_frame(Stat.type_code, encode(Stat(path)), request_id=request_id, timeout_ms=1500)
 
-        await loop.sock_sendall(sock, asked("/a", 1))
-        assert await answers(1) == [(1, Done)]
+        await loop.sock_sendall(sock, asked("/odd", 1))  # may arrive together with the end of the handshake
+        assert await answers(1) == [(1, ErrorReply)]
+        await loop.sock_sendall(sock, asked("/a", 2))
+        assert await answers(1) == [(2, Done)]
         assert taken == [(encode(Stat("/a")), 1.5)]
-        await loop.sock_sendall(sock, asked("/odd", 2))
-        assert await answers(1) == [(2, ErrorReply)]
         await loop.sock_sendall(sock, asked("/a", 3) + asked("/a", 4))
         assert await answers(2) == [(3, ErrorReply), (4, ErrorReply)]
         await loop.sock_sendall(sock, asked("/a", 5)[:40])
@@ -196,6 +196,7 @@ def test_close_answers_the_pending_fast_path_request() -> None:
 
     async def work(server: AioServer) -> None:
         channel = await AioChannel.connect(server.address, KEY, long_deadline())
+        await until(lambda: bool(server._authenticated))  # a request that arrives with the handshake takes the slow path
         call = asyncio.ensure_future(channel.call(Stat("/a"), long_deadline()))
         await until(lambda: bool(waiting))
         with pytest.raises(Conflict, match="slow path"):

@@ -60,7 +60,6 @@ def rm_command(
             continue
         with failures.catch():
             try:
-                link_count = 1 if quiet and not as_json else _link_count(cli, operand.path)
                 reply = cli.client.delete(operand.path, recursive=recursive, skip_trash=skip_trash)
             except NotFound:
                 if force:
@@ -68,10 +67,9 @@ def rm_command(
                 raise
             except IsADirectory as error:
                 raise _directory_error(error, operand, recursive) from error
-            other_links = 0 if reply.trash_id else link_count - 1
-            removed.append({**_removal(operand, reply), "other_links": other_links})
+            removed.append(_removal(operand, reply))
             if not as_json and not quiet:
-                output.line(_removal_text(operand, reply, grace, other_links))
+                output.line(_removal_text(operand, reply, grace))
     if as_json:
         output.print_json(removed)
     failures.finish()
@@ -94,14 +92,6 @@ def _present(cli: Cli, typed: Iterable[str]) -> Iterable[str]:
         yield text
 
 
-def _link_count(cli: Cli, path: str) -> int:
-    """Return the number of names of an entry, or 1 on an error that the deletion will report."""
-    try:
-        return cli.client.lstat(path).link_count
-    except (NotFound, NotADirectory, InvalidName):
-        return 1
-
-
 def _directory_error(error: IsADirectory, operand: Operand, recursive: bool) -> LocalError:
     return LocalError(f"{error}" if recursive else f"{operand.typed!r} is a directory; add -r")
 
@@ -117,10 +107,9 @@ def _removal(operand: Operand, reply: DeleteReply) -> dict[str, Any]:
     }
 
 
-def _removal_text(operand: Operand, reply: DeleteReply, grace: str, other_links: int) -> str:
-    if other_links > 0:
-        remaining = output.count_text(other_links, "other hard link")
-        return f"removed {operand.shown}: not in the trash, because the file has {remaining}"
+def _removal_text(operand: Operand, reply: DeleteReply, grace: str) -> str:
+    if reply.kind is Kind.FILE and not reply.file_count:
+        return f"removed {operand.shown}: not in the trash, because the file has other hard links"
     what, size = operand.shown, output.size_text(reply.size)
     if reply.kind is Kind.DIRECTORY:
         what += f" ({output.count_text(reply.file_count, 'file')}, {size})"

@@ -273,7 +273,7 @@ class Delete(Mutation, frozen=True, array_like=True):
 @message(0x0203)
 class DeleteReply(Message, frozen=True, array_like=True):
     kind: p.Kind
-    file_count: int  # files removed, 1 for a file
+    file_count: int  # files removed: 1 for a file, or 0 if it remains under another hard link
     size: int
     expires_ms: int  # when the trash entry expires; 0 = released immediately
     trash_id: int  # 0 when it skipped the trash

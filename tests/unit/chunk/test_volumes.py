@@ -140,13 +140,14 @@ def test_torn_write_at_any_offset_is_truncated_to_whole_records(tmp_path: Path, 
     for kept in sorted({*range(2 * size, 3 * size, 29), 2 * size + 1, 2 * size + HEADER_SIZE, 3 * size - 1, 5, 0}):
         volume = volumes_of(tmp_path / "a")[0]
         volume.write_bytes(whole[:kept] + junk)
+        intact = (kept + (whole[kept:] == junk[:1])) // size  # the junk can equal a lost last byte
         with volume_set(tmp_path / "a") as (volumes, found):
-            assert [replica.handle for replica in found] == handles[: kept // size]
-            assert volume.stat().st_size == kept // size * size
+            assert [replica.handle for replica in found] == handles[:intact]
+            assert volume.stat().st_size == intact * size
             after = Replica(new_chunk_handle(), 5, crc32c(b"after"), 1)
             volumes.append([(after, b"after", encode_footer(after.handle, 5, after.crc, block_checksums(b"after")))])
         with volume_set(tmp_path / "a") as (_, found):
-            assert [replica.handle for replica in found] == [*handles[: kept // size], after.handle]
+            assert [replica.handle for replica in found] == [*handles[:intact], after.handle]
         assert quarantined(tmp_path / "a") == []
 
 

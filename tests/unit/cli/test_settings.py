@@ -94,7 +94,7 @@ def test_unreachable_cluster_hints_at_the_system_cluster(run: Run, tmp_path: Pat
 
 
 def test_config_refuses_invalid_master_addresses(run: Run) -> None:
-    for typed, why in (("10.0.0.1", "write host:port"), ("http://10.0.0.1:7401", "holds '/'")):
+    for typed, why in (("10.0.0.1", "write host:port"), ("http://10.0.0.1:7401", "contains '/'")):
         refused = run("config", "masters", typed)
         assert refused.exit_code == 2
         assert why in refused.stderr
