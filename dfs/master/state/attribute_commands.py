@@ -65,7 +65,7 @@ def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:
 
 
 def _reply(parts: StateParts, resolved: ResolvedPath) -> m.StatReply:
-    """Return the file's status, flagged `is_open` if it has an open tail chunk, whose bytes the size excludes."""
+    """Return the file's status. `is_open` is set if it has an unsealed record-append chunk, which the size excludes."""
     reply = stat_reply(resolved)
     return m.StatReply(reply.status, is_open=True) if parts.tails.at(resolved.path) is not None else reply
 

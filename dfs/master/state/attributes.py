@@ -112,8 +112,9 @@ def _reconcile_acl(
 def check_new(command: msgspec.Struct) -> None:
     """Raise `InvalidArgument` for a malformed access control list, before the command enters the log.
 
-    `changed` adds up multiple mask entries, which can overflow into the file type bits. It also accepts invalid default
-    ACLs, under which a mount cannot create files. It must keep doing both, because existing logs may hold such ACLs.
+    The state machine (`changed`) cannot reject one, because existing logs may hold such ACLs and must replay unchanged.
+    It adds up multiple mask entries, which can overflow into the file type bits, and accepts invalid default ACLs,
+    under which a mount cannot create files.
     """
     for part in (command, *getattr(command, "files", ())):
         new: NewAttributes | None = getattr(part, "attributes", None)

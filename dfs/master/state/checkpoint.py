@@ -55,7 +55,7 @@ _DECODER: msgspec.msgpack.Decoder[dumped.Piece] = msgspec.msgpack.Decoder(dumped
 
 
 def dump(parts: StateParts) -> Iterator[bytes]:
-    """Yield the pieces of a checkpoint. No command may be applied until the iterator is exhausted."""
+    """Yield a checkpoint as encoded segments. No command may be applied until the iterator is exhausted."""
     space, trash = parts.namespace, parts.trash
     servers, garbage, quotas = parts.servers.values(), parts.chunks.garbage(), sorted(parts.quotas.items())
     start = dumped.Start(
@@ -235,7 +235,7 @@ def _appender_rows(parts: StateParts) -> Iterator[tuple[int, dumped.Row]]:
 
 
 def read_piece(data: bytes) -> dumped.Piece:
-    """Decode one piece; raise `VersionMismatch` if it holds data that only a newer release understands."""
+    """Decode one checkpoint segment; raise `VersionMismatch` if it holds data that only a newer release understands."""
     try:
         piece = _DECODER.decode(data)
     except msgspec.ValidationError:
@@ -263,10 +263,10 @@ def _raising_corruption() -> Iterator[None]:
 
 
 class Loader:
-    """Builds a state from a checkpoint. Call `take` with each piece in order, then `finish`.
+    """Builds the replicated state from a checkpoint. Call `take` with each segment (piece) in order, then `finish`.
 
-    Both raise `StorageCorrupt` if a piece is missing or invalid, and `VersionMismatch` if it needs a newer release.
-    A piece takes a few milliseconds to load, or 0.2 s if it holds a file with the maximum number of extents.
+    Both raise `StorageCorrupt` if a segment is missing or invalid, and `VersionMismatch` if it needs a newer release. A
+    segment takes a few milliseconds to load, or 0.2 s if it holds a file with the maximum number of extents.
     """
 
     def __init__(self) -> None:
@@ -293,7 +293,7 @@ class Loader:
         self.last_names: list[str] = []
 
     def take(self, data: bytes) -> None:
-        """Load the next piece."""
+        """Load the next segment of the checkpoint."""
         with _raising_corruption():
             piece = read_piece(data)
             if not self.is_begun:
@@ -514,7 +514,7 @@ class Loader:
             self.parts.released.append(node)
 
     def _complete_trash(self) -> None:
-        """Add the pending trash entry. This is deferred until its tree is loaded, because the trash sums its totals."""
+        """Add the tree that was just loaded to the trash. It must be complete, because the trash sums its size."""
         node, self.trash_node = self.trash_node, None
         if node is not None:
             row = self.trash_rows[self.trashed_count]
@@ -585,7 +585,7 @@ class Loader:
             _require(isinstance(parts.namespace.find(path), Directory), "a file has a quota")
 
     def _finish_inodes(self) -> None:
-        """Fill the unlinked list, and register each open tail under all names of its file."""
+        """Load the deleted files that may still be open, and register unsealed chunks under all hard links."""
         parts = self.parts
         _require(self.has_progress == (parts.level >= LEVEL_INODES), "the progress row is missing or misplaced")
         for row, node in zip(self.unlinked_rows, self.unlinked_nodes, strict=True):

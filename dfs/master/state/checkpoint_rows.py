@@ -15,7 +15,7 @@ from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """The header: the first piece of a checkpoint."""
+    """The header, which is the first record of a checkpoint."""
 
     version: int  # the feature level
     clock_ms: int
@@ -44,7 +44,7 @@ class Servers(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class ChunkRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A chunk and its registered replicas. Its reference count and replication goal are derived from the files."""
+    """A chunk and its registered replicas. Its reference count and replication factor are derived from the files."""
 
     handle: ChunkHandle
     length: int
@@ -57,7 +57,7 @@ class Chunks(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class GarbageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A released chunk; the fields of `GarbageChunk`."""
+    """A chunk that no file references and whose replicas await deletion; the fields of `GarbageChunk`."""
 
     handle: ChunkHandle
     length: int
@@ -87,18 +87,18 @@ class NodeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Nodes(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """All trees, in this order: the live namespace, trash entries, snapshots, the release queue, incremental copies.
+    """The files and directories of all trees.
 
-    The root row of an incremental copy is named `INCREMENTAL_COPY_NAME`.
-    Its `size` is the number of the directory row (counted
-    from 1 across all trees) whose entries are being copied.
+    The order is: the live namespace, trash entries, snapshots, deleted trees that are being freed, and unfinished
+    copy-on-write copies of large directories. The root row of such a copy is named `INCREMENTAL_COPY_NAME`. Its `size`
+    is the number of the directory row (counted from 1 across all trees) whose entries are being copied.
     """
 
     rows: list[NodeRow]
 
 
 class FullNodeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A node with its attributes."""
+    """A file or directory together with its attributes, such as mode and owner."""
 
     node: NodeRow
     mtime_rest_us: int = 0  # the sub-millisecond part of the mtime
@@ -111,26 +111,32 @@ class FullNodeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FullNodes(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """Replaces `Nodes` from LEVEL_ATTRIBUTES on."""
+    """The files and directories of all trees, with attributes. Replaces `Nodes` from feature level 2 on."""
 
     rows: list[FullNodeRow]
 
 
 class InodeRow(FullNodeRow, frozen=True, array_like=True, gc=False):
-    """A node from LEVEL_INODES on."""
+    """A file or directory as stored from feature level 3 on, which adds a nanosecond mtime and the link count."""
 
     mtime_rest_ns: int = 0
     extra_links: int = 0  # the link count minus 1
 
 
 class InodeNodes(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """Replaces `FullNodes` from LEVEL_INODES on. The trees of `UnlinkedRows` follow those of the snapshots."""
+    """The files and directories of all trees. Replaces `FullNodes` from feature level 3 on.
+
+    The deleted trees that may still be open (`UnlinkedRows`) follow the trees of the snapshots.
+    """
 
     rows: list[InodeRow]
 
 
 class UnlinkedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An entry of the unlinked list. ID 0 marks an expired tree; its `path` is the last one removed from the index."""
+    """A deleted file or tree that is kept because it may still be open on a mount.
+
+    ID 0 marks an expired tree that is being removed from the inode index; `path` is then the last path removed.
+    """
 
     unlinked_id: int
     path: str
@@ -153,7 +159,7 @@ class IndexRows(msgspec.Struct, frozen=True, array_like=True, tag=22):
 
 
 class ProgressRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The lease of the unlinked list, and the progress of the index build and of a restore."""
+    """The lease on deleted but open files, and the progress of the inode index build and of a snapshot restore."""
 
     lease_clock_ms: int
     leased_until_ms: int
@@ -171,7 +177,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, tag=23):
 
 
 class PendingRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A directory in the queue of the index build, or a hard-linked file that a restore has given `new_inode`."""
+    """A directory that the inode index build has yet to scan, or a hard-linked file restored as `new_inode`."""
 
     inode: int
     new_inode: int = 0
@@ -255,13 +261,13 @@ class QuotaRows(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """The end marker. Its row count detects a checkpoint with missing pieces."""
+    """The end marker of a checkpoint. Its row count detects missing segments."""
 
     row_count: int
 
 
 class TailRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The open tail chunk of a file."""
+    """The unsealed last chunk of a file under record append."""
 
     path: str
     handle: ChunkHandle
@@ -275,7 +281,10 @@ class TailRows(msgspec.Struct, frozen=True, array_like=True, tag=12):
 
 
 class AppenderRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One appender of a file. A file's rows are consecutive; a file without appenders has one with `appender` empty."""
+    """The deduplication state of one record-append client of a file.
+
+    A file's rows are consecutive. A file without such clients has one row, with `appender` empty.
+    """
 
     inode: int
     versions: tuple[int, ...]
@@ -290,7 +299,7 @@ class AppenderRows(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 
 class WriterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An upload's uncommitted chunks from before `floor_ms` are abandoned. Writer ID 0 is the default row."""
+    """The time before which an upload's uncommitted chunks are abandoned. Writer ID 0 covers uploads without a row."""
 
     writer: int
     floor_ms: int

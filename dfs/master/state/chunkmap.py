@@ -31,7 +31,7 @@ _SHARDS = 256  # indexed by the first byte of the handle, which is random
 
 
 class ReplicaSet(msgspec.Struct, gc=False):
-    """The chunks that have the same servers and replication goal: there are `count`, totalling `size` bytes."""
+    """The chunks that have the same servers and replication factor (`goal`): `count` chunks, `size` bytes in total."""
 
     servers: tuple[ServerId, ...]
     goal: int
@@ -49,7 +49,7 @@ class Chunk(msgspec.Struct, gc=False):
 
 
 class Garbage(msgspec.Struct, gc=False):
-    """A released chunk whose deletion `servers` have not confirmed yet."""
+    """An unreferenced chunk whose deletion `servers` have not confirmed yet."""
 
     length: int
     servers: tuple[ServerId, ...]
@@ -61,9 +61,9 @@ class ChunkMap:
 
     Chunks are ordered by the first byte of the handle, then by insertion. Garbage is ordered oldest first.
 
-    A chunk's goal is the highest replication factor of the files that reference it, including files in the trash, in
-    snapshots and in the release queue. Nearly all chunks are referenced with a single factor; `_by_factor` holds the
-    per-factor reference counts of the others.
+    A chunk's target replica count (`goal`) is the highest replication factor of the files that reference it, including
+    files in the trash, in snapshots and in deleted trees that are not freed yet. Nearly all chunks are referenced with
+    a single factor; `_by_factor` holds the per-factor reference counts of the others.
     """
 
     def __init__(self) -> None:
@@ -144,10 +144,11 @@ class ChunkMap:
         return item is not None and server_id in item.servers
 
     def tallies(self, live: Collection[ServerId] | None) -> Iterator[tuple[int, int, int, int, int]]:
-        """Yield (registered replicas, live replicas, goal, chunk count, bytes), grouped by the first three.
+        """Yield (registered replicas, live replicas, target replicas, chunk count, bytes), grouped by the first three.
 
-        O(replica sets): 45 ms for 115,000 sets, which a large cluster of 100 servers can have. Inline chunks are
-        reported with goal 0 and with their real goal as the live count, so they never appear under-replicated.
+        The cost is linear in the number of distinct server combinations: 45 ms for 115,000, which a large cluster of
+        100 servers can have. Chunks stored on the masters (inline) are reported with a target of 0 and with their real
+        target as the live count, so they never appear under-replicated.
         """
         dead = frozenset(() if live is None else self._ids.keys() - frozenset(live))
         for goal, sets in self._sets.items():
@@ -168,7 +169,10 @@ class ChunkMap:
                 yield count, live_count, goal, chunk_count, size
 
     def sets_to_heal(self) -> Iterator[list[ReplicaSet]]:
-        """Yield the replica sets in batches, except those of inline chunks. The map may change between batches."""
+        """Yield batches of replica sets (chunks grouped by servers and replication factor), except for inline chunks.
+
+        The chunk map may change between batches.
+        """
         sets = [replicas for sets in self._sets.values() for replicas in sets.values()]
         for start in range(0, len(sets), SETS_PER_PIECE):
             piece = sets[start : start + SETS_PER_PIECE]
@@ -181,7 +185,7 @@ class ChunkMap:
     def select(
         self, handles: Iterable[ChunkHandle], wanted: Mapping[tuple[tuple[ServerId, ...], int], KeyT]
     ) -> list[tuple[ChunkHandle, KeyT]]:
-        """Return (handle, value in `wanted`) for each chunk whose (registered servers, goal) is a key of `wanted`."""
+        """Return (handle, value in `wanted`) for each chunk whose (servers, replication factor) is in `wanted`."""
         found = []
         for handle in handles:
             chunk = self._find(handle)
@@ -273,7 +277,7 @@ class ChunkMap:
         self._move(chunk, (INLINE, *chunk.replicas.servers), chunk.replicas.goal)
 
     def drop_inline_data(self, handle: ChunkHandle, wanted: Collection[ServerId]) -> None:
-        """Drop a chunk's inline data if `wanted` is not empty and each of these servers has a registered replica."""
+        """Drop the masters' copy of a chunk's data if `wanted` is not empty and all its servers have a replica."""
         chunk = self._find(handle)
         if chunk is not None and handle in self.inline and wanted:
             known = on_servers(chunk.replicas.servers)
@@ -343,7 +347,7 @@ class ChunkMap:
         return replicas
 
     def _move(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
-        """Move a chunk to the group of chunks that have these servers and this replication goal."""
+        """Move a chunk to the group of chunks that have these servers and this replication factor."""
         before = chunk.replicas
         chunk.replicas = replicas = self._intern(servers, goal)
         replicas.count += 1

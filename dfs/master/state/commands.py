@@ -58,7 +58,7 @@ class ChangeReplicas(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0802)
 class ExpireTrash(m.Message, frozen=True, array_like=True):
-    """Release up to `limit` trash entries that have expired by the state clock. Reply: EmptyTrashReply."""
+    """Free up to `limit` trash entries that have expired by the replicated state's clock. Reply: EmptyTrashReply."""
 
     limit: int
 
@@ -73,7 +73,7 @@ class ForgetGarbage(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0804)
 class ExpireSessions(m.Message, frozen=True, array_like=True):
-    """Drop up to `limit` sessions that have been idle for `idle_ms` by the state clock."""
+    """Drop up to `limit` client sessions that have been idle for `idle_ms` by the replicated state's clock."""
 
     idle_ms: int
     limit: int
@@ -95,9 +95,10 @@ class SetOptions(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0806)
 class SetServerMode(m.Message, frozen=True, array_like=True):
-    """Mark a server as draining, or as in maintenance until a time of the state clock (0: not in maintenance).
+    """Mark a server as draining, or as in maintenance until a given time (0: not in maintenance).
 
-    Both settings survive leader changes and re-registration of the server.
+    The time refers to the replicated state's clock. Both settings survive leader changes and re-registration of the
+    server.
     """
 
     server_id: ServerId
@@ -107,7 +108,7 @@ class SetServerMode(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0807)
 class ForgetServer(m.Message, frozen=True, array_like=True):
-    """Remove a server from the registry. Fails with `Conflict` while it has replicas, garbage or open tail chunks."""
+    """Remove a server from the registry. Fails with `Conflict` while it has replicas, garbage or unsealed chunks."""
 
     server_id: ServerId
 
@@ -122,7 +123,10 @@ class TrimReplicas(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0809)
 class SetBalance(m.Message, frozen=True, array_like=True):
-    """Set the balancer's mode, one of BALANCE_MODES. `threshold_ppm` (parts per million) applies to BALANCE_ASKED."""
+    """Set the balancer's mode, one of BALANCE_MODES.
+
+    `threshold_ppm` is the tolerated difference in utilization, in parts per million, for a manual run (BALANCE_ASKED).
+    """
 
     mode: int
     threshold_ppm: int = 0
@@ -137,17 +141,17 @@ class RaiseLevel(m.Message, frozen=True, array_like=True):
 
 @m.message(0x080C)
 class BeginLife(m.Message, frozen=True, array_like=True):
-    """Assign the incarnation ID that marks chunk handles allocated from now on. Ignored if the state has one."""
+    """Assign the ID of this incarnation of the replicated state, unless it has one. New chunk handles encode it."""
 
     life: int
 
 
 @m.message(0x080B)
 class GiveUpWrites(m.Message, frozen=True, array_like=True):
-    """Abandon uncommitted chunks, so that they can never be committed. Reply: Done.
+    """Abandon the uncommitted chunks of uploads, so that they can never be committed. Reply: Done.
 
-    This covers all chunks allocated so far to `writers`, and chunks allocated before `horizon_ms` to any writer except
-    those in `living`, which have been active since then.
+    This covers all chunks allocated so far to the uploads in `writers`, and chunks allocated before `horizon_ms` to any
+    upload except those in `living`, which have been active since then.
     """
 
     writers: tuple[int, ...]
@@ -175,11 +179,11 @@ class MoveInline(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0818)
 class BeginTail(m.Message, frozen=True, array_like=True):
-    """Make a chunk the open tail of a file. The replication chain has already created the chunk. Reply: Done.
+    """Make a chunk the open target of record appends to a file. Its servers have already created it. Reply: Done.
 
-    `inode` and `version` must still be what the leader saw when it read the file's appenders, or the command fails with
-    `Conflict`; 0 creates the file. `reserves` charges the tail's maximum size to quotas. Older log entries lack this
-    flag and must replay with their original outcome, because records were acknowledged on the strength of it.
+    `inode` and `version` must still be what the leader saw when it read the file's deduplication state, or the command
+    fails with `Conflict`; 0 creates the file. `reserves` charges the chunk's maximum size to quotas. Older log entries
+    lack this flag and must replay with their original outcome, because acknowledged records depend on it.
     """
 
     path: str
@@ -194,7 +198,7 @@ class BeginTail(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0819)
 class CommitTail(m.Message, frozen=True, array_like=True):
-    """Append a sealed tail chunk to its file as an extent, and record the state of its appenders. Reply: Done.
+    """Add a sealed record-append chunk to its file, and store its clients' deduplication state. Reply: Done.
 
     `length` 0 means that nothing was appended, and no chunk is added.
     """
@@ -211,7 +215,7 @@ class CommitTail(m.Message, frozen=True, array_like=True):
 
 @m.message(0x081A)
 class ForgetAppenders(m.Message, frozen=True, array_like=True):
-    """Drop up to `limit` appenders that have been idle for `idle_ms` by the state clock."""
+    """Drop the deduplication state of up to `limit` record-append clients that have been idle for `idle_ms`."""
 
     idle_ms: int
     limit: int
@@ -219,7 +223,7 @@ class ForgetAppenders(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0820)
 class ExpireLocks(m.Message, frozen=True, array_like=True):
-    """Advance the lease clock by `passed_ms`, then drop up to `limit` lock holders idle for `idle_ms`. Reply: Done."""
+    """Age leases by `passed_ms`, then release the locks of up to `limit` clients idle for `idle_ms`. Reply: Done."""
 
     idle_ms: int
     passed_ms: int
@@ -228,7 +232,7 @@ class ExpireLocks(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0821)
 class PinInodes(m.Message, frozen=True, array_like=True):
-    """Renew the lease of the mounts, and keep these open files in the unlinked list until it ends. Reply: Done."""
+    """Renew the lease that all mounts share, and keep these deleted but open files until it ends. Reply: Done."""
 
     inodes: tuple[int, ...]
 

@@ -131,7 +131,7 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
 
 
 def _is_repack(parts: StateParts, command: m.CommitMany | m.CommitTogether, file: PackedFile) -> bool:
-    """Whether the file is only being repacked, and so keeps its current mtime and replication factor."""
+    """Whether the commit only moves the file's data to another chunk, so the file keeps its mtime and replication."""
     is_move = isinstance(command, m.CommitMany) and file.version and file.attributes is None
     return bool(is_move) and parts.level >= LEVEL_ATTRIBUTES
 
@@ -155,13 +155,16 @@ def _too_many_links(path: str) -> LimitExceeded:
 
 
 def costly_files(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> set[int]:
-    """Return the indexes of the files of a batch whose other names it cannot update any more."""
+    """Return the indexes of the files in a multi-file commit that exceed its limit on hard link updates."""
     files = command.files if parts.namespace.has_hard_links else ()
     return _beyond_link_budget((_live_node(parts, file.path), len(file.extents)) for file in files)
 
 
 def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether, costly: set[int]) -> None:
-    """Unshare all parent directories first, so that `Overloaded` fails the whole call and the client retries it."""
+    """Do copy-on-write for all parent directories of a multi-file commit first.
+
+    `Overloaded` then fails the whole call instead of single files, and the client retries it.
+    """
     found: set[str] = set()
     for index, file in enumerate(command.files):
         directory = file.path.rpartition("/")[0]
@@ -199,8 +202,9 @@ def resolve_file(
     With a version the file is updated in place, under all of its names. Without one only this name is replaced, so that
     `put -f` does not overwrite the other hard links of a `cp -al` backup.
 
-    The other names of a costly file (`costly_files`) are not resolved, so it cannot be updated in place. If it is
-    replaced, the old name goes to the unlinked list, and the link count drops when that entry expires.
+    `is_costly` means that the command has reached its limit on hard link updates. The file's other names are then not
+    resolved, so it cannot be updated in place. If it is replaced, the old name is kept like a deleted but open file,
+    and the link count drops when that entry expires.
     """
     resolved = parts.namespace.locate(path, parents=command.parents, with_aliases=not is_costly)
     old = resolved.node
@@ -240,7 +244,7 @@ def _require_room_for(parts: StateParts, resolved: ResolvedPath, stored_size: in
 
 
 def extents_max(file: File | None) -> int:
-    """Return the extent limit of a file. Each of its names holds references to all of its chunks."""
+    """Return the maximum number of extents for a file. Hard links lower it, because each references every chunk."""
     return packing.EXTENTS_MAX // (1 if file is None else file.link_count)
 
 
@@ -333,7 +337,7 @@ def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplic
 
 
 def _locate_linked(parts: StateParts, directory: ResolvedPath) -> list[ResolvedPath]:
-    """Locate one name below a directory of each file that has hard links."""
+    """Resolve one path for each hard-linked file below `directory`, so that each inode is handled once."""
     assert directory.node is not None, "the path does not exist"
     inodes = {file.inode: file for file in files_below(directory.node) if file.link_count > 1}
     if _beyond_link_budget((file, packing.count(file.extents)) for file in inodes.values()):
@@ -588,14 +592,17 @@ def _existing_file(parts: StateParts, path: str, *, with_aliases: bool = True) -
 
 
 def _end(split: packing.Split) -> int:
-    """Return the file offset at which `split.head` ends."""
+    """Return the file offset at which the whole extents before the replaced range (`split.head`) end."""
     return packing.end(split.head) if split.head else 0
 
 
 def _replace(
     parts: StateParts, resolved: ResolvedPath, split: packing.Split, middle: Sequence[Packable], content: File
 ) -> None:
-    """Commit `content` with `middle` in place of `split.removed`; reference what is partly kept, release the rest."""
+    """Replace the extents `split.removed` of a file with `middle`, and take the size and times from `content`.
+
+    Extents that are only partly overwritten keep a reference to their chunk. The others are released.
+    """
     file = resolved.node
     assert isinstance(file, File), "cannot set the content of a directory"
     for left in (split.before, split.after):

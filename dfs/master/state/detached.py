@@ -1,4 +1,7 @@
-"""Internal paths of the subtrees in the trash and in the unlinked list, which let handlers treat them as live files."""
+"""Internal paths for deleted files, which let command handlers treat them as live files.
+
+They cover the trash and the unlinked list (deleted files that may still be open on a mount).
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ def trash_path(trash_id: int) -> str:
 
 
 def unlinked_path(number: int) -> str:
-    """Return the internal path of an entry of the unlinked list."""
+    """Return the internal path of a deleted file or tree that is kept because it may still be open."""
     return f"{INODE_MARK}{UNLINKED_MARK}{number}"
 
 
@@ -33,7 +36,7 @@ def detached_name(path: str) -> str:
 
 
 def unlinked_id(path: str) -> int | None:
-    """Return the ID of the entry of the unlinked list that contains `path`, if any."""
+    """Return the ID of the deleted but possibly open file or tree that contains the internal `path`, if any."""
     return int(detached_name(path)[1:]) if path.startswith(INODE_MARK + UNLINKED_MARK) else None
 
 

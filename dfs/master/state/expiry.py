@@ -1,4 +1,7 @@
-"""Expiry of the unlinked list: remove the index rows of subtrees whose lease has ended, then release them."""
+"""Free deleted files that were kept in case a mount had them open, once their lease has ended.
+
+Each entry of the unlinked list is first removed from the inode index, and its chunks are then released.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +34,10 @@ def expire_step(namespace: Namespace, released: ReleaseQueue, now_us: int) -> No
 
 
 def _expire(namespace: Namespace, number: int, released: ReleaseQueue, now_us: int) -> int:
-    """Remove an entry from the list, or else one obstacle to that; return the cost.
+    """Expire one deleted file or tree whose lease has ended, if possible; return the work budget used.
 
-    A file with an open tail stays until the tail is sealed. Its appenders may never pause, so it leaves its tree.
+    A file with an unsealed record-append chunk is kept until that chunk is sealed. Appends may never pause, so such a
+    file is first split off from its deleted tree, and a later call expires the rest.
     """
     unlinked, path = namespace.unlinked, unlinked_path(number)
     if names := [name for name, _ in namespace.tails.names_below(path)]:
@@ -53,7 +57,7 @@ def _expire(namespace: Namespace, number: int, released: ReleaseQueue, now_us: i
 
 
 def _continue(namespace: Namespace, tree: Expired, budget: int) -> int:
-    """Remove the next rows of a subtree; return the remaining budget, which is positive only if the tree is done."""
+    """Remove more of an expired tree from the inode index; return the budget left, which is positive only when done."""
     parent_path, parent = "", tree.node.inode
     for path, node in entries_after(tree.node, tree.after):
         directory, _, name = path.rpartition("/")
@@ -69,9 +73,9 @@ def _continue(namespace: Namespace, tree: Expired, budget: int) -> int:
 
 
 def _remove_row(namespace: Namespace, parent: int, name: str, node: Node) -> int:
-    """Remove one name from the index and update the link count of the other names; return the cost.
+    """Remove one name from the inode index and update the file's link count; return the work budget used.
 
-    Raise `Overloaded`, without removing the name, if their directories are still being unshared.
+    Raise `Overloaded`, without removing the name, if copy-on-write of another link's directory is still in progress.
     """
     assert namespace.index is not None, "the unlinked list requires the inode index (feature level 3)"
     if not isinstance(node, File) or node.link_count == 1:

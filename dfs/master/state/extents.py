@@ -43,7 +43,7 @@ def count(packed: bytes) -> int:
 
 
 def expand(packed: bytes, size: int) -> bytes:
-    """Convert the single-chunk form to records, given the file's `size`. Other forms are returned unchanged."""
+    """Expand an extent list that is a bare chunk handle into one full record of `size` bytes; return others as is."""
     return RECORD.pack(packed, 0, size) if len(packed) == ID_SIZE else packed
 
 

@@ -28,7 +28,7 @@ _SLOW_COST: Final = 10  # a path walk counts as this many entries
 
 
 class IndexBuild:
-    """The progress of the scan: directories still to read, and the last trash entry that was queued."""
+    """The progress of the inode index build: directories still to scan, and the last trash entry that was queued."""
 
     def __init__(
         self, namespace: Namespace, queue: Iterable[int] = (ROOT_INODE,), after: str = "", trash_id: int = 0
@@ -43,7 +43,10 @@ class IndexBuild:
         namespace.adopt = self.adopt
 
     def adopt(self, parent: Directory, name: str, node: Node) -> None:
-        """Index an entry of an indexed, unshared directory, unless it is indexed already."""
+        """Add a directory entry to the inode index if it is missing.
+
+        `parent` must already be indexed, and must not share its entries with a snapshot.
+        """
         if self._index.has(node.inode, parent.inode, name):
             return
         if node.inode == ROOT_INODE or self._index.first(node.inode):
@@ -57,7 +60,7 @@ class IndexBuild:
             self.queue.append(node.inode)
 
     def _retire(self, inode: int) -> None:
-        """Assign a new inode number to the already indexed node that has a duplicate one."""
+        """Resolve a duplicate inode number: renumber the node indexed under it, and retire the number."""
         if inode == ROOT_INODE:
             return
         for path in self._namespace.paths_of(inode):
@@ -91,7 +94,7 @@ class IndexBuild:
         return False
 
     def _scan_page(self) -> int:
-        """Index the next entries of the first directory in the queue; return the cost."""
+        """Index the next entries of the first directory in the queue; return the work budget used."""
         inode = self.queue[0]
         paths = self._namespace.paths_of(inode)  # none if the directory was renumbered, which queued it again
         directory = self._namespace.node_at(paths[0]) if paths else None

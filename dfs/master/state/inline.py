@@ -62,10 +62,10 @@ class InlineTable:
 
 
 def on_servers(servers: tuple[ServerId, ...]) -> tuple[ServerId, ...]:
-    """Return the server IDs of a replica set without the `INLINE` marker."""
+    """Return a chunk's server IDs without the `INLINE` pseudo-ID, which marks data stored on the masters."""
     return servers[1:] if is_inline(servers) else servers
 
 
 def is_inline(servers: tuple[ServerId, ...]) -> bool:
-    """Whether the server IDs of a replica set start with the `INLINE` marker."""
+    """Whether a chunk's server IDs start with the `INLINE` pseudo-ID, which marks data stored on the masters."""
     return bool(servers) and servers[0] == INLINE

@@ -1,7 +1,7 @@
 """The inode index: for each inode, the directory entries that refer to it.
 
-The index covers the live tree, the trash and the unlinked list, but not snapshots. It holds only numbers and names, so
-copy-on-write never touches it, and a rename changes one row whatever the size of the subtree.
+The index covers the live tree, the trash and deleted files that may still be open, but not snapshots. It holds only
+numbers and names, so copy-on-write never touches it, and a rename changes one row whatever the size of the subtree.
 
 Rows are packed into blocks of bytes, each for a range of inode numbers. A row costs its name plus about 15 bytes; a
 dict would need 170. Rows within a block are unordered and are found by a substring search.
@@ -28,7 +28,7 @@ class Row(NamedTuple):
 
 
 def pack(rows: Iterable[tuple[int, int, str]]) -> bytes:
-    """Return the block that holds `rows`. A NUL precedes and follows each row; names contain neither NUL nor `/`."""
+    """Encode inode index rows as one block. A NUL precedes and follows each row; names contain neither NUL nor `/`."""
     return b"".join([b"\0%x/%x/%s" % (inode, parent, name.encode()) for inode, parent, name in rows]) + b"\0"
 
 
@@ -52,7 +52,7 @@ class InodeIndex:
             self._split(number, inode)
 
     def _split(self, number: int, added: int) -> None:
-        """Split a block between two inodes. Inodes that arrive in ascending order leave full blocks behind."""
+        """Split an index block between two inodes. Inodes added in ascending order leave full blocks behind."""
         rows = [(int(row[: row.index(b"/")], 16), row) for row in self._blocks[number].split(b"\0")[1:-1]]
         inodes = sorted({inode for inode, _ in rows})
         if len(inodes) == 1:
@@ -65,7 +65,7 @@ class InodeIndex:
         ]
 
     def remove(self, inode: int, parent: int, name: str) -> None:
-        """Remove a row that exists. A block that has become small is merged into its predecessor."""
+        """Remove an existing name of an inode. An index block that has become small is merged into its predecessor."""
         number = bisect_right(self._firsts, inode) - 1
         head, found, tail = self._blocks[number].partition(b"\0%x/%x/%s\0" % (inode, parent, name.encode()))
         assert found, f"the index has no row for inode {inode} as {name!r} in {parent}"
@@ -88,13 +88,13 @@ class InodeIndex:
             start = block.find(key, stop)
 
     def first(self, inode: int) -> tuple[int, str] | None:
-        """Return the oldest of `entries`, or None."""
+        """Return (parent inode, name) for the oldest name of an inode, or None if it has none."""
         return next(self.entries(inode), None)
 
     # --- dump and load
 
     def blocks(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (first inode, block), the arguments of `restore`."""
+        """Yield (first inode, encoded rows) for each block of the index, for a checkpoint. `restore` loads them."""
         return zip(self._firsts, self._blocks, strict=True)
 
     def restore(self, first: int, block: bytes) -> None:
@@ -108,7 +108,7 @@ class InodeIndex:
         self._blocks.append(block)
 
     def rows(self) -> Iterator[Row]:
-        """Yield all rows, and assert that each is in the right block."""
+        """Yield every (inode, parent inode, name) row, and assert that each is in the block for its inode range."""
         for first, limit, block in zip(self._firsts, [*self._firsts[1:], None], self._blocks, strict=True):
             for row in unpack(block):
                 assert first <= row.inode and (limit is None or row.inode < limit), f"{row} is in the wrong block"  # noqa: PT018

@@ -62,7 +62,7 @@ def _detached_trees(parts: StateParts) -> Iterator[tuple[str, Node]]:
 
 
 def _check_index(parts: StateParts, index: InodeIndex) -> None:
-    """Assert that the index has one row per name, and that all names of an inode have the same record."""
+    """Assert that the inode index has one row per name, and that all hard links of a file have identical metadata."""
     rows = Counter(row for row in index.rows() if row.parent != RETIRED)
     expected = Counter((node.inode, DETACHED, detached_name(path)) for path, node in _detached_trees(parts))
     names: dict[int, list[tuple[str, Node]]] = {}
@@ -114,7 +114,7 @@ def _check_chunks(parts: StateParts) -> None:
 
 
 def _files_once(trees: Iterable[Node]) -> Iterator[File]:
-    """Yield all files, visiting each shared table once, and assert that each table's `sharers` count is correct."""
+    """Yield all files, visiting directories shared with snapshots once, and assert their reference counts."""
     tables: dict[int, tuple[EntryTable[Node], int]] = {}
     stack = list(trees)
     while stack:

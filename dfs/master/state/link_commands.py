@@ -95,7 +95,7 @@ def _place(parts: StateParts, resolved: ResolvedPath, node: Node) -> None:
 
 
 def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatReply:
-    """Create an empty file in the unlinked list, as open(2) does with O_TMPFILE."""
+    """Create an empty file without a name, as open(2) does with O_TMPFILE."""
     parts.require_index()
     resolved, directory = existing(parts, command.path)
     if isinstance(directory, File):
@@ -110,7 +110,7 @@ def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatRep
 
 
 def pin_inodes(parts: StateParts, command: PinInodes) -> m.Done:
-    """Renew the mounts' lease, and keep the given open files that exist only in the unlinked list."""
+    """Renew the lease that all mounts share, and keep those of the given open files that have no name left."""
     parts.require_index()
     parts.unlinked.renew_lease()
     for inode in command.inodes:

@@ -43,7 +43,7 @@ class Lock(NamedTuple):
     pid: int
 
     def is_of(self, other: Lock) -> bool:
-        """Whether both have the same owner."""
+        """Whether both locks have the same owner."""
         return self.owner == other.owner and self.holder == other.holder
 
     def overlaps(self, other: Lock) -> bool:
@@ -97,7 +97,10 @@ class LockTable:
             self._put(key, [lock for lock in self._locks[key] if lock.holder not in gone])
 
     def expire(self, idle_ms: int, passed_ms: int, limit: int) -> int:
-        """Advance the lease clock and drop up to `limit` holders idle for `idle_ms`; return the number dropped."""
+        """Age leases, and release the locks of up to `limit` clients idle for `idle_ms`.
+
+        Return the number of such clients.
+        """
         self._served_ms += passed_ms
         expired: list[bytes] = []
         for holder, known in self._holders.items():
@@ -108,7 +111,7 @@ class LockTable:
         return len(expired)
 
     def held_by(self, holder: bytes) -> Iterator[tuple[LockKey, Lock]]:
-        """Yield the locks of a holder, or nothing if the holder is unknown."""
+        """Yield the locks that a client holds, or nothing if the client is unknown."""
         known = self._holders.get(holder)
         for key in sorted(known.keys) if known is not None else ():
             yield from ((key, lock) for lock in self._locks[key] if lock.holder == holder)
@@ -157,7 +160,7 @@ class LockTable:
             self._holders[given.holder].keys.discard(key)
 
     def _without(self, key: LockKey, given: Lock) -> Iterator[Lock]:
-        """Yield the locks under a key, with the range of `given` removed from its owner's locks."""
+        """Yield a file's locks of one type, with the byte range of `given` removed from the locks of the same owner."""
         for lock in self._locks.get(key, ()):
             if not lock.is_of(given) or not lock.overlaps(given):
                 yield lock
@@ -175,14 +178,14 @@ class LockTable:
     # --- dump and load
 
     def holders(self) -> Iterator[tuple[bytes, int]]:
-        """Yield (holder, time since its last renewal), the arguments of `restore_holder`."""
+        """Yield (client, time since its last lease renewal) for a checkpoint. `restore_holder` loads them."""
         yield from ((holder, self._served_ms - known.renewed_ms) for holder, known in self._holders.items())
 
     def restore_holder(self, holder: bytes, silent_ms: int) -> None:
         self._holders[holder] = Holder(self._served_ms - silent_ms)
 
     def locks(self) -> Iterator[tuple[LockKey, Lock]]:
-        """Yield (key, lock) sorted by key, the arguments of `restore`."""
+        """Yield (key, lock) sorted by key, for a checkpoint. `restore` loads them."""
         for key in sorted(self._locks):
             yield from ((key, lock) for lock in self._locks[key])
 

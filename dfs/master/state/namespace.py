@@ -5,9 +5,9 @@ directories that it passes. A rename is thus O(depth), a subtree in the trash ne
 reference cycles.
 
 From feature level 3 on, the inode index maps an inode back to its paths. Subtrees in the trash and in the unlinked list
-have internal *detached* paths, so command handlers work on them as on live files. Each name of a file with hard links
-has its own `File` record. `locate` resolves all of them, and `changed` copies a change to the others, so totals, chunk
-references and snapshots need no special case.
+(deleted files that may still be open) have internal *detached* paths, so command handlers work on them as on live
+files. Each name of a file with hard links has its own `File` record. `locate` resolves all of them, and `changed`
+copies a change to the others, so totals, chunk references and snapshots need no special case.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def descend(root: Directory, parts: Sequence[str], path: str) -> Node:
 
 
 class Namespace:
-    """The live directory tree, the trash and the unlinked list.
+    """The live directory tree, the trash, and the deleted files that may still be open (the unlinked list).
 
     The methods that modify them assume that the caller has validated the operation. `sharing` copies a directory's
     entry table before a change if a snapshot shares the table.
@@ -123,11 +123,12 @@ class Namespace:
     # --- lookup
 
     def locate(self, path: str, *, parents: bool = False, with_aliases: bool = True) -> ResolvedPath:
-        """Resolve a path for writing. Its directories are unshared from snapshots, so the result may be modified.
+        """Resolve a path for writing. Directories shared with snapshots are copied, so the result may be modified.
 
         Raise `InvalidName`, `ReadOnly` (inside a snapshot), `NotADirectory` (an ancestor is a file), `NotFound` (an
         ancestor is missing and `parents` is false) or `Overloaded` (a directory is still being copied, or another name
-        of the file is being restored). Without aliases, a file may be discarded but not changed.
+        of the file is being restored). If `with_aliases` is false, the file's other hard links are not resolved, so it
+        may be removed but not changed.
         """
         if SNAPSHOTS_MARK in path:
             self.check_changeable(path)
@@ -141,7 +142,7 @@ class Namespace:
         return resolved
 
     def locate_known(self, path: str) -> ResolvedPath:
-        """Resolve a path from the state itself for writing. Only `Overloaded` is raised.
+        """Resolve, for writing, a path that comes from stored metadata, not from a client. Raises only `Overloaded`.
 
         The path is not validated: earlier feature levels accepted names and path lengths that `locate` refuses.
         """
@@ -149,7 +150,7 @@ class Namespace:
         return self._add_aliases(resolved, self.sharing.unshare_within_budget)
 
     def force(self, path: str, *, parents: bool = False) -> ResolvedPath:
-        """Resolve a valid path for writing. Unlike `locate` this never fails, at the cost of unbounded copying."""
+        """Resolve a valid path for writing. Unlike `locate` this never fails, however much copy-on-write it takes."""
         resolved = self._walk(path, components(path), parents, self.sharing.unshare_now)
         return self._add_aliases(resolved, self.sharing.unshare_now)
 
@@ -179,7 +180,10 @@ class Namespace:
         return self._walk(former, components(former), True, None)
 
     def split_snapshot(self, path: str) -> tuple[str, tuple[str, ...]] | None:
-        """Like `dfs.paths.split_snapshot`, with this feature level's name rules. Deleted trees have no snapshots."""
+        """Like `dfs.paths.split_snapshot`, with the current feature level's rules for names.
+
+        The internal path of a deleted file never refers to a snapshot.
+        """
         if SNAPSHOTS_MARK not in path:
             return None
         self._split(path)
@@ -240,7 +244,10 @@ class Namespace:
         return ResolvedPath(path, chain, (), names[-1], node)
 
     def _detached(self, name: str) -> tuple[Directory, Trashed | Unlinked]:
-        """Return the usage totals and the root node of a deleted entry, given the start of its internal path."""
+        """Look up a deleted file or tree by the first component of its internal path.
+
+        Return the usage totals of the area that holds it (the trash or the unlinked list), and its entry there.
+        """
         area = self.trash if name.startswith(TRASH_MARK) else self.unlinked
         entry = area.get(int(name[1:])) if name[1:].isascii() and name[1:].isdigit() else None
         if entry is None:
@@ -292,9 +299,10 @@ class Namespace:
                 yield (ROOT if top == ROOT_INODE else INODE_MARK) + "/".join(reversed(names))
 
     def unlinked_name(self, inode: int) -> str | None:
-        """Return the path at which an open file has to be pinned, or None if a live name or the trash keeps it.
+        """Return the internal path of a deleted file that must be kept while it is open.
 
-        Only the oldest names are examined. A needless pin merely delays the release of that name.
+        Return None if a live name or the trash already keeps the file. Only its oldest hard links are examined; keeping
+        a name needlessly merely delays its release.
         """
         paths = []
         for path in islice(self._paths(inode), _NAMES_EXAMINED):
@@ -361,7 +369,10 @@ class Namespace:
         self.changed(target)
 
     def discard(self, resolved: ResolvedPath, now_us: int) -> None:
-        """Remove a name without using the trash. Unless `resolved` has a live alias, it goes to the unlinked list."""
+        """Remove a name without using the trash.
+
+        Unless the file has another live hard link, it goes to the unlinked list, because it may still be open.
+        """
         node, aliases = self.unlink(resolved, now_us), resolved.aliases
         resolved.aliases = ()
         if self.index is None:
@@ -376,13 +387,13 @@ class Namespace:
             self.keep_unlinked(resolved.path, node)
 
     def keep_unlinked(self, former_path: str, node: Node) -> str:
-        """Put a node that has no name into the unlinked list; return its internal path."""
+        """Keep a node that has no name, because a mount may have it open; return its internal path."""
         return self._index_detached(unlinked_path(self.unlinked.add(former_path, node)), node)
 
     def take_out(self, path: str, now_us: int) -> None:
-        """Make a node inside an unlinked tree an entry of its own, so that the rest of the tree can be released.
+        """Split a node that is still in use off from its deleted tree, so that the rest of the tree can be freed.
 
-        Raise `Overloaded` if its directory is still being unshared.
+        Raise `Overloaded` if copy-on-write of its directory is still in progress.
         """
         resolved = self._walk(path, components(path), False, self.sharing.unshare_within_budget)
         self.tails.move(path, self.keep_unlinked(self.former_path(path), self.unlink(resolved, now_us)))
@@ -400,7 +411,7 @@ class Namespace:
         return path
 
     def purge(self, trash_ids: list[int]) -> int:
-        """Remove a run of entries from the trash; return their logical size in bytes."""
+        """Remove consecutive entries from the trash; return their logical size in bytes."""
         for trash_id in trash_ids if self.adopt is not None else ():
             self.force(trash_path(trash_id))
         entries = self.trash.remove(trash_ids)
@@ -415,7 +426,7 @@ class Namespace:
         return size
 
     def attach(self, source: ResolvedPath, target: ResolvedPath, now_us: int) -> None:
-        """Move an entry of the trash or of the unlinked list to the vacant path `target`."""
+        """Move a file or tree that is in the trash, or has no name, to the vacant path `target`."""
         node, number = source.node, int(source.name[1:])
         assert node is not None, "nothing to attach"
         if source.name.startswith(TRASH_MARK):
@@ -429,7 +440,7 @@ class Namespace:
         self.tails.move(source.path, target.path)
 
     def locate_trash(self, trash_id: int) -> ResolvedPath:
-        """Resolve an existing trash entry for `attach`."""
+        """Resolve an existing trash entry for writing, so that `attach` can move it back into the live tree."""
         return self.locate_known(trash_path(trash_id))
 
     # --- files
@@ -440,7 +451,7 @@ class Namespace:
         file.version = file.inode
 
     def changed(self, resolved: ResolvedPath) -> None:
-        """Finish a change to the node at a path: copy it to the file's other names, and add it to `changes`."""
+        """Finish a change to a node: apply it to the file's other hard links, and record it for cache invalidation."""
         node = resolved.node
         assert node is not None, "the path does not exist"
         if self.index is not None:

@@ -34,9 +34,10 @@ NANOSECONDS = tuple(range(1000))  # shared int objects for `mtime_rest_ns`, whic
 
 
 class EntryTable(Generic[NodeT]):
-    """A sorted map from name to node. It always has a block, and a block is empty only if it is the only one.
+    """The entries of a directory: a sorted map from name to node, stored in blocks of consecutive names.
 
-    `sharers` is the number of directories that use this table (dfs.master.state.sharing).
+    There is always at least one block, and a block is empty only if it is the only one. `sharers` is the number of
+    directories, live or in snapshots, that share these entries copy-on-write (dfs.master.state.sharing).
     """
 
     __slots__ = ("_count", "_names", "_nodes", "sharers")
@@ -119,7 +120,10 @@ class EntryTable(Generic[NodeT]):
         return b"".join([names[:-1] for names in self._names])
 
     def select(self, is_wanted: Callable[[NodeT], TypeGuard[FoundT]], after: str) -> Iterator[tuple[str, FoundT]]:
-        """Yield the entries after `after` whose node passes `is_wanted`. Blocks without a match are not decoded."""
+        """Yield the directory entries after the name `after` whose node passes `is_wanted`.
+
+        Blocks of names without a match are not decoded.
+        """
         first = self._block(after.encode("utf-8", "surrogatepass")) if after else 0
         for names, nodes in zip(self._names[first:], self._nodes[first:], strict=True):
             if any(map(is_wanted, nodes)):
@@ -148,7 +152,7 @@ class EntryTable(Generic[NodeT]):
         return found, False
 
     def free_in_steps(self) -> Iterator[tuple[NodeT, ...]]:
-        """Empty the table block by block, last block first, and yield the nodes of each."""
+        """Remove all directory entries, one block at a time from the end, and yield the nodes of each block."""
         while len(self._names) > 1:
             self._names.pop()
             yield self._nodes.pop()
@@ -162,7 +166,7 @@ class EntryTable(Generic[NodeT]):
         return names[names.rfind(_NUL, 0, -1) + 1 : -1].decode("utf-8", "surrogatepass")
 
     def mapped(self, clone: Callable[[NodeT], NodeT]) -> EntryTable[NodeT]:
-        """Return an unshared copy of the table in which each node is replaced by `clone(node)`."""
+        """Return a private copy of the directory entries in which each node is replaced by `clone(node)`."""
         made: EntryTable[NodeT] = EntryTable()
         made._count = self._count
         made._names = self._names.copy()
@@ -250,7 +254,10 @@ class Directory:
         self.mtime_rest_ns = 0
 
     def extend_bounds(self, name: str, node: Node) -> bool:
-        """Raise `reach_depth` and `reach_size` to cover the entry `name`; return whether either grew."""
+        """Raise the upper bounds on path depth and length below this directory to cover the entry `name`.
+
+        Return whether either bound (`reach_depth`, `reach_size`) grew.
+        """
         depth, size = 1, 1 + name_size(name)
         if isinstance(node, Directory):
             depth, size = depth + node.reach_depth, size + node.reach_size

@@ -1,4 +1,4 @@
-"""`StateParts`, the container of all replicated tables, with the limits and incremental work that span them."""
+"""`StateParts`, the container of all replicated tables, with the limits and background work that involve several."""
 
 from __future__ import annotations
 
@@ -84,10 +84,10 @@ class StateParts:
         self._restore, self.namespace.check_alias = restore, None if restore is None else restore.check
 
     def tick(self, now_ms: int) -> None:
-        """Advance the state clock and the orphan horizon to a command's timestamp.
+        """Advance the replicated clock to a command's timestamp, and with it the cutoff time for committing chunks.
 
-        The horizon makes orphan deletion safe. A leader treats a replica as an orphan only if its chunk was allocated
-        before the horizon of the state that it has applied, and no later command can commit such a chunk.
+        The cutoff (`horizon_ms`) makes orphan deletion safe. A leader treats a replica as an orphan only if its chunk
+        was allocated before the cutoff in the state that it has applied, and no later command can commit such a chunk.
         """
         self.clock_ms = max(self.clock_ms, now_ms)
         self.sharing.copied = 0
@@ -146,14 +146,17 @@ class StateParts:
         return self.snapshots.find(directory, inner, path)
 
     def require_room(self, nodes: int, stored_size: int, resolved: ResolvedPath, *, is_inside: bool = False) -> None:
-        """Raise `QuotaExceeded` or `LimitExceeded` unless this growth fits at a path (inside it, if `is_inside`)."""
+        """Raise `QuotaExceeded` or `LimitExceeded` unless the added names and bytes fit at a path.
+
+        With `is_inside`, they also count towards the quota of the directory at that path.
+        """
         if self.quotas:
             self.quotas.check(growths(resolved, nodes, stored_size, is_inside=is_inside))
             self.require_former_room(resolved, stored_size)
         self.require_total(nodes, stored_size * (1 + len(resolved.aliases)))
 
     def require_former_room(self, resolved: ResolvedPath, stored_size: int) -> None:
-        """Raise `QuotaExceeded` if a deleted, open file would outgrow the space left where it was deleted from."""
+        """Raise `QuotaExceeded` if a deleted, open file would outgrow the quotas above its former path."""
         left, where = self._former_room(resolved)
         if where and stored_size > left:
             raise QuotaExceeded(
@@ -172,7 +175,7 @@ class StateParts:
         return max(0, left - stored_size_of(resolved.node)), where
 
     def room_at(self, path: str) -> tuple[int, str]:
-        """Return the stored bytes by which `require_room` lets a file grow, and the limiting directory ("" if none)."""
+        """Return the quota left for a file in bytes, counting replicas, and that quota's directory ("" if none)."""
         resolved = self.namespace.look(path, with_aliases=bool(self.quotas))
         rooms = self.quotas.room([resolved, *resolved.aliases]), self._former_room(resolved)
         return min((room for room in rooms if room[1]), default=(0, ""))
@@ -209,7 +212,11 @@ class StateParts:
             )
 
     def step(self) -> None:
-        """Do one bounded step of each kind of pending work."""
+        """Do one bounded step of each long-running job.
+
+        The jobs are copy-on-write of large directories, snapshot restore, the inode index build and freeing deleted
+        files.
+        """
         if self.sharing.pending_copies:
             self.sharing.step()
         if self.restore is not None:
@@ -222,7 +229,7 @@ class StateParts:
             self.released.step(self.chunks, self.clock_ms, self.sharing.leave)
 
     def continue_restore(self, restore: Restore) -> None:
-        """Do one step of a restore. After the last step, drop the quotas of directories that no longer exist."""
+        """Do one step of a snapshot restore. After the last, drop the quotas of directories that no longer exist."""
         directory, _, inner = restore.source.partition(f"{SNAPSHOTS_MARK}/")  # may exceed the path limits
         source = self.snapshots.find(directory or ROOT, inner.split("/"), restore.source)
         is_done = RestoreStep(self.namespace, restore, source, self.now_us).run()
@@ -245,18 +252,19 @@ class StateParts:
         return is_busy or self._can_expire or bool(self.released) or self.sharing.is_pending
 
     def release(self, node: Node) -> None:
-        """Queue content for release. Its chunks are dereferenced in steps, starting after this command."""
+        """Queue a deleted file or tree to be freed. Its chunks are dereferenced in steps after this command."""
         self.released.append(node)
 
     def unlinked_trees(self) -> Iterator[Node]:
-        """Yield the roots of the unlinked list, followed by those that have expired."""
+        """Yield the deleted files and trees that may still be open, followed by those whose lease has expired."""
         yield from (entry.node for _, entry in self.unlinked.items())
         yield from (tree.node for tree in self.unlinked.expired)
 
     def free_in_steps(self) -> Iterator[None]:
-        """Free a replaced state in steps of about 1 ms. The state is unusable after the first step.
+        """Free the memory of a state that a checkpoint replaced, in steps of about 1 ms.
 
-        A shared entry table is already empty when the walk reaches it for the second time.
+        The state is unusable after the first step. A directory shared with snapshots is already empty when the walk
+        reaches it for the second time.
         """
         yield from self.chunks.free_in_steps()
         stack = [self.namespace.root, *(entry.node for _, entry in self.trash.items()), *self.released]

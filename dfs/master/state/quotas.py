@@ -42,7 +42,7 @@ class Growth(NamedTuple):
 
 
 def growths(resolved: ResolvedPath, names: int, stored_size: int, *, is_inside: bool = False) -> list[Growth]:
-    """Return the growth at a path, and at the other names of a file whose content changes. Quotas count every name."""
+    """Return the added quota usage at a path, and at each other hard link of the file. Quotas count every link."""
     aliases = () if resolved.breaks_link else resolved.aliases
     return [Growth(resolved, names, stored_size, is_inside), *(Growth(alias, 0, stored_size) for alias in aliases)]
 
@@ -51,7 +51,10 @@ class QuotaTable(dict[str, Quota]):
     """Quotas by the path of their directory."""
 
     def __init__(self, reserved: Callable[[str], int]) -> None:
-        """Create an empty table. `reserved(path)` returns the stored bytes reserved for tails at or below a path."""
+        """Create an empty quota table.
+
+        `reserved(path)` returns the bytes, counting replicas, reserved for unsealed chunks at or below a path.
+        """
         super().__init__()
         self._reserved = reserved
 
@@ -97,7 +100,7 @@ class QuotaTable(dict[str, Quota]):
             )
 
     def room(self, names: Sequence[ResolvedPath]) -> tuple[int, str]:
-        """Return the stored bytes by which a file with these names can grow, and the directory of the tightest quota.
+        """Return how many bytes, counting replicas, a file with these names can grow by, and the limiting directory.
 
         The directory is "" if no space quota applies.
         """

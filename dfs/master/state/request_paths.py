@@ -1,4 +1,4 @@
-"""Resolution of the paths in a request: inode paths (`dfs.paths.at_inode`) and symbolic links.
+"""Resolution of the paths in a request: symbolic links, and paths that start at an inode as in openat(2).
 
 The masters resolve them, so resolution is atomic with the request and works for clients of every release. Handlers see
 only resolved paths. The exception is `Undelete`, whose path refers to the namespace at the time of deletion.
@@ -95,7 +95,10 @@ def followed(parts: StateParts, message: MessageT) -> MessageT:
 
 
 def _implied_version(parts: StateParts, message: m.CommitFile, path: str) -> int:
-    """Return the current version if a commit overwrites a bare inode, so that it updates all names of that file."""
+    """Return the version to expect when a commit overwrites a file addressed by inode, or 0 for other commits.
+
+    A commit with a version updates the file in place, under all of its hard links.
+    """
     if message.version or not message.overwrite or parts.level < LEVEL_INODES:
         return 0
     if not message.path.startswith(INODE_MARK) or split_inode(message.path)[1]:
@@ -113,7 +116,7 @@ def _has_inode_path(items: tuple[str | PackedFile, ...]) -> bool:
 
 
 def resolve(parts: StateParts, message: m.Message, field: str, path: str, is_followed: bool) -> str:
-    """Resolve one path of a request. A bare inode is never followed: it names a symbolic link itself."""
+    """Resolve one path of a request. A symbolic link that is addressed directly by inode is never followed."""
     is_bare = False
     if path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES:
         path, is_bare = _from_inode(parts, message, field, path)

@@ -55,14 +55,14 @@ class Restore:
 
 
 class RestoreStep:
-    """Performs one step of a restore. `root` is the node at `restore.source`."""
+    """Performs one bounded step of a snapshot restore. `root` is the node in the snapshot that is being restored."""
 
     def __init__(self, namespace: Namespace, restore: Restore, root: Node, now_us: int) -> None:
         self._namespace, self._restore, self._root, self._now_us = namespace, restore, root, now_us
         self._budget = STEP_MAX
 
     def begin(self, resolved: ResolvedPath) -> None:
-        """Restore the root entry itself."""
+        """Restore the top file or directory of the subtree, without its descendants."""
         self._restore_entry(resolved, self._root, "")
 
     def run(self) -> bool:
@@ -73,7 +73,7 @@ class RestoreStep:
         return not self._restore.stack
 
     def _continue(self, frame: Frame) -> None:
-        """Restore the next page of a directory, stopping at the first subdirectory that needs work."""
+        """Restore the next batch of a directory's entries, stopping at the first subdirectory that needs work."""
         path = join(self._restore.path, frame.path) if frame.path else self._restore.path
         resolved = self._namespace.locate_known(path)
         live, names = resolved.node, frame.path.split("/") if frame.path else ()
@@ -178,7 +178,10 @@ def _is_same(present: Node, wanted: Node) -> bool:
 
 
 def _is_unchanged(present: Node, wanted: Node) -> bool:
-    """Whether a live node needs no work. The ctime and link count of a file change with its other names."""
+    """Whether a live node equals its snapshot version.
+
+    A file's ctime and link count are ignored, because they change when its other hard links do.
+    """
     if (present.inode, present.attributes, present.mtime_us, present.mtime_rest_ns) != (
         wanted.inode,
         wanted.attributes,

@@ -47,7 +47,7 @@ def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
 
 
 def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
-    """Unregister surplus replicas. Each chunk is rechecked here, so none falls below its replication goal."""
+    """Unregister surplus replicas. Each chunk is rechecked here, so none falls below its replication factor."""
     for handle in command.handles:
         chunk = parts.chunks.view(handle)
         if chunk is not None and command.server_id in chunk.servers and len(chunk.servers) > chunk.goal:
@@ -79,7 +79,8 @@ def put_server(parts: StateParts, command: commands.PutServer) -> Done:
 def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done:
     """Register and unregister replicas.
 
-    A lost replica of a garbage chunk counts as deleted. A lost replica of an open tail leaves the tail's chain.
+    A lost replica of a garbage chunk counts as deleted. A server that lost an unsealed record-append chunk is removed
+    from that chunk's replication chain.
     """
     server = parts.servers.get(command.server_id)
     if server is None:
@@ -126,7 +127,10 @@ def begin_incarnation(parts: StateParts, command: commands.BeginLife) -> Done:
 
 
 def abandon_writes(parts: StateParts, command: commands.GiveUpWrites) -> Done:
-    """Abandon uncommitted chunks. The horizon is capped at the state clock, so later allocations stay valid."""
+    """Mark the uncommitted chunks of abandoned uploads as impossible to commit.
+
+    The cutoff time is capped at the replicated state's clock, so chunks allocated later stay valid.
+    """
     if max(len(command.writers), len(command.living)) > WRITERS_MAX or ALL_WRITERS in (
         *command.writers,
         *command.living,

@@ -1,13 +1,14 @@
-"""Client sessions, which make retried calls idempotent, and the writer table, which fences abandoned writes.
+"""Client sessions, which make retried calls idempotent, and the writer table, which fences abandoned uploads.
 
 A session stores the result of each call until the client acknowledges it. A retry receives the stored result.
 
-A chunk handle encodes its writer and the incarnation of the state that allocated it (`life`; see dfs.ids). Masters that
-lost their disks or started from an import have a new incarnation, and never abandon chunks of an earlier one.
+A chunk handle encodes the ID of its upload (its *writer*) and the incarnation of the replicated state that allocated it
+(`life`; see dfs.ids). Masters that lost their disks or started from an import have a new incarnation, and never abandon
+chunks of an earlier one.
 
-Each writer has a *floor*, a timestamp. Chunks allocated to the writer before its floor can never be committed, so their
-replicas may be deleted. A writer without an entry has the common horizon as its floor. No command lowers a floor, so an
-abandoned chunk stays abandoned across leader changes.
+Each upload has a cutoff time (`floor_ms`). Chunks allocated to it before that time can never be committed, so their
+replicas may be deleted. Uploads without an entry share a default cutoff (`horizon_ms`). No command lowers a cutoff, so
+an abandoned chunk stays abandoned across leader changes.
 """
 
 from __future__ import annotations
@@ -183,7 +184,7 @@ WRITER_ID_MAX = 0xFFFFFFFF  # highest writer ID and incarnation ID
 
 
 class WriterTable:
-    """Abandoned uploads: a writer's uncommitted chunks allocated before its floor (Unix ms) cannot be committed."""
+    """Fences abandoned uploads: chunks allocated to an upload before its cutoff time (Unix ms) cannot be committed."""
 
     def __init__(self) -> None:
         self.life = 0  # incarnation ID, assigned by the first leader at LEVEL_WRITERS; 0: handles have no writer ID yet
@@ -195,18 +196,21 @@ class WriterTable:
         return len(self._floors_ms)
 
     def is_given_up(self, handle: ChunkHandle) -> bool:
-        """Whether the handle has a writer ID and was allocated before that writer's floor."""
+        """Whether the chunk belongs to an upload that was abandoned after the chunk was allocated."""
         writer = writer_of(handle, self.life)
         return writer is not None and allocated_ms(handle) < self._floors_ms.get(writer, self.horizon_ms)
 
     def give_up(self, writers: Iterable[int], now_ms: int) -> None:
-        """Abandon all chunks allocated to these writers so far. If the table is full, `advance` does so later."""
+        """Abandon all chunks allocated to these uploads so far.
+
+        An upload that would exceed `WRITERS_MAX` entries is skipped; `advance` abandons its chunks later.
+        """
         for writer in writers:
             if writer in self._floors_ms or len(self._floors_ms) < WRITERS_MAX:
                 self._floors_ms[writer] = now_ms + 1
 
     def advance(self, horizon_ms: int, living: Iterable[int]) -> None:
-        """Abandon chunks allocated before `horizon_ms`, except for the `living` writers, which keep their floors."""
+        """Abandon uncommitted chunks allocated before `horizon_ms`, except those of the active uploads in `living`."""
         if horizon_ms <= self.horizon_ms:
             return
         before, floors_ms = self.horizon_ms, self._floors_ms
@@ -215,11 +219,11 @@ class WriterTable:
         self.horizon_ms, self._floors_ms = horizon_ms, kept
 
     def has_stale(self, horizon_ms: int, living: Collection[int]) -> bool:
-        """Whether the table has an entry for an inactive writer that `horizon_ms` makes obsolete."""
+        """Whether an inactive upload has a cutoff time at or before `horizon_ms`, so that `advance` could drop it."""
         return any(floor_ms <= horizon_ms and writer not in living for writer, floor_ms in self._floors_ms.items())
 
     def rows(self) -> Iterator[tuple[int, int, int, bool]]:
-        """Yield the arguments of `restore`, the common horizon first. A table that was never used yields nothing."""
+        """Yield the uploads' cutoff times for a checkpoint, the default cutoff first, or nothing if never used."""
         if self.life or self.horizon_ms or self.is_imported:
             yield ALL_WRITERS, self.horizon_ms, self.life, self.is_imported
             yield from ((writer, floor_ms, 0, False) for writer, floor_ms in self._floors_ms.items())

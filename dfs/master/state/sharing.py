@@ -19,7 +19,7 @@ STEP_MAX = 10_000  # entries of a larger table that are copied after each comman
 
 
 def share(directory: Directory) -> Directory:
-    """Return a clone of a directory, with the same inode and times, that shares its entry table. O(1)."""
+    """Return a clone of a directory, with the same inode and times, that shares its entries copy-on-write. O(1)."""
     directory.entries.sharers += 1
     return _detached(directory)
 
@@ -52,7 +52,10 @@ def exchange(directory: Directory, source: Directory) -> Directory:
 
 @dataclass(slots=True, eq=False)
 class IncrementalCopy:
-    """A partial copy of the shared `table`, built in name order, for the next directory that needs its own table."""
+    """An unfinished copy-on-write copy of a large directory's entries (`table`), built in steps in name order.
+
+    The next directory that needs a private copy of these entries takes it.
+    """
 
     table: EntryTable[Node]
     made: Directory  # a detached directory that holds the copy; its totals are not maintained
@@ -76,13 +79,13 @@ class Sharing:
 
     @property
     def is_pending(self) -> bool:
-        """Whether an incremental copy is unfinished."""
+        """Whether the copy-on-write copy of a large directory is still in progress."""
         return any(not pending.is_complete for pending in self.pending_copies.values())
 
     def unshare(self, directory: Directory) -> None:
-        """Give a directory its own entry table and file nodes. The tables of its subdirectories stay shared.
+        """Give a directory a private copy of the entries that it shares with snapshots. Subdirectories stay shared.
 
-        A table with over `IMMEDIATE_COPY_MAX` entries is copied incrementally; raise `Overloaded` until that is done.
+        More than `IMMEDIATE_COPY_MAX` entries are copied in steps; raise `Overloaded` until that is done.
         """
         table = directory.entries
         if table.sharers == 1:
@@ -105,7 +108,10 @@ class Sharing:
         self.leave(table)
 
     def unshare_within_budget(self, directory: Directory) -> None:
-        """Like `unshare`, but raise `Overloaded` once the current command has copied enough. A retry continues."""
+        """Copy a directory's shared entries like `unshare`, but raise `Overloaded` at the per-command copy limit.
+
+        A retry of the command continues the work.
+        """
         if self.copied >= 2 * IMMEDIATE_COPY_MAX:
             raise Overloaded(
                 "the directories of a file's hard links are being copied for their first change since a snapshot; "
@@ -114,7 +120,7 @@ class Sharing:
         self.unshare(directory)
 
     def unshare_subtree(self, node: Node) -> None:
-        """Unshare a whole subtree in one step. O(nodes)."""
+        """Give every directory in a subtree a private copy of the entries that it shares with snapshots. O(nodes)."""
         stack = [node]
         while stack:
             node = stack.pop()
@@ -123,19 +129,19 @@ class Sharing:
                 stack.extend(node.entries.nodes())
 
     def unshare_now(self, directory: Directory) -> None:
-        """Unshare a directory of any size in one step, for work that cannot be retried."""
+        """Copy the shared entries of a directory of any size in one step, for work that cannot be retried."""
         if (table := directory.entries).sharers > 1:
             directory.entries = table.mapped(self.clone)
             self.leave(table)
 
     def leave(self, table: EntryTable[Node]) -> None:
-        """Drop one sharer of a table. If only one remains, discard any incremental copy, which is no longer needed."""
+        """Drop one reference to shared directory entries. If only one remains, discard any unfinished copy of them."""
         table.sharers -= 1
         if table.sharers == 1 and (pending := self.pending_copies.pop(id(table), None)) is not None:
             self.release(pending.made)
 
     def step(self) -> None:
-        """Copy up to `STEP_MAX` entries for the oldest unfinished incremental copy."""
+        """Copy up to `STEP_MAX` more entries of the oldest unfinished copy-on-write copy of a directory."""
         for pending in self.pending_copies.values():
             if not pending.is_complete:
                 made = pending.made.entries
@@ -144,11 +150,11 @@ class Sharing:
                 return
 
     def restore(self, table: EntryTable[Node], made: Directory) -> None:
-        """Resume an incremental copy from a checkpoint."""
+        """Resume, from a checkpoint, an unfinished copy-on-write copy of a directory."""
         self.pending_copies[id(table)] = IncrementalCopy(table, made)
 
     def clone(self, node: Node) -> Node:
-        """Clone a node for use in another tree. A directory shares its table; a file adds references to its chunks."""
+        """Clone a node for another tree. A directory shares its entries; a file adds references to its chunks."""
         return share(node) if isinstance(node, Directory) else self.clone_file(node)
 
     def clone_file(self, file: File) -> File:
@@ -157,7 +163,7 @@ class Sharing:
         return made
 
     def assign(self, record: File, source: File) -> None:
-        """Make the record of one name of a file equal to that of another, moving its chunk references."""
+        """Copy a file's metadata and extents from one of its hard links to another, updating chunk references."""
         if record.extents != source.extents or record.replication != source.replication:
             self._reference(source)
             self.release(record.__copy__())  # type: ignore[attr-defined]

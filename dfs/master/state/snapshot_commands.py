@@ -88,7 +88,7 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
 
 
 def _begin_restore(parts: StateParts, restore: Restore, source: Node) -> m.StatReply:
-    """Start a validated restore, and return the status that its root has once it is complete."""
+    """Start a validated snapshot restore, and return the status that the restored path will have when it completes."""
     resolved = parts.namespace.force(restore.path, parents=True)
     RestoreStep(parts.namespace, restore, source, parts.now_us).begin(resolved)
     parts.continue_restore(restore)
@@ -98,7 +98,7 @@ def _begin_restore(parts: StateParts, restore: Restore, source: Node) -> m.StatR
 
 
 def _directory(parts: StateParts, path: str) -> Directory:
-    """Return the live directory at a path without unsharing it."""
+    """Return the live directory at a path, for reading only: no copy-on-write is done."""
     parts.namespace.check_changeable(path)
     node = parts.namespace.find(path)
     if isinstance(node, File):
@@ -163,7 +163,10 @@ def _check_restorable(parts: StateParts, command: m.RestoreSnapshot, path: str, 
 
 
 def _check_small(directory: Directory, names: tuple[str, ...] | None, path: str) -> None:
-    """Raise `LimitExceeded` if, after the safety snapshot, a parent of `path` would need an incremental copy."""
+    """Raise `LimitExceeded` if a directory above `path` is too large for copy-on-write within one command.
+
+    The automatic snapshot that is taken before a restore shares these directories, so the restore has to copy them.
+    """
     node: Node | None = directory if names is not None else None
     for name in (*(names or ()), ""):
         if isinstance(node, Directory):

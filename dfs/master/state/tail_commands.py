@@ -26,7 +26,7 @@ TOUCH_LAG_MS = 15_000  # how far a writer's own mtime update may precede the lea
 
 
 def begin_tail(parts: StateParts, command: BeginTail) -> Done:
-    """Open a tail chunk. All limits and quotas are checked here, because the later `CommitTail` must not fail."""
+    """Open a record-append chunk. All limits and quotas are checked here, because committing it later must not fail."""
     resolved = parts.namespace.locate(command.path)
     file = resolved.node
     if parts.restore is not None:
@@ -110,9 +110,10 @@ def commit_tail(parts: StateParts, command: CommitTail) -> Done:
 
 
 def _time_of_last_record(parts: StateParts, command: CommitTail, tail: TailRecord, file: File) -> tuple[int, int]:
-    """Return (`mtime_us`, `mtime_rest_ns`) after a seal, which is not a write and should not look like one.
+    """Return a file's mtime, as (microseconds, extra nanoseconds), after its record-append chunk is sealed.
 
-    A mount updates the mtime while it appends, and that time stays. Otherwise the leader's observation is used.
+    Sealing is not a write, so the mtime should be that of the last record. An mtime that a mount set while appending is
+    kept. Otherwise the time at which the leader saw the chunk reach its final length is used.
     """
     is_known = tail.begun_ms <= command.written_ms <= parts.clock_ms
     written_us = max(command.written_ms * 1000, file.mtime_us + 1) if is_known else parts.now_us

@@ -44,7 +44,10 @@ _NO_SEAL_NEEDED = (
 
 
 class TailRecord(NamedTuple):
-    """The open tail of the file at `path`. `servers` is its chain, head first; `reserved` its quota reservation."""
+    """The unsealed record-append chunk of the file at `path`.
+
+    `servers` is its replication chain, head first. `reserved` is the number of bytes that it reserves in quotas.
+    """
 
     path: str
     handle: ChunkHandle
@@ -54,7 +57,7 @@ class TailRecord(NamedTuple):
 
 
 class AppenderRecord(msgspec.Struct, gc=False):
-    """The deduplication state of one appender, and the time of the last seal that reported it."""
+    """The deduplication state of one record-append client, and when a sealed chunk last reported that client."""
 
     last_sequence: int
     offsets: tuple[int, ...]
@@ -63,7 +66,7 @@ class AppenderRecord(msgspec.Struct, gc=False):
 
 @dataclass(slots=True)
 class History:
-    """A file's appenders and versions. Each of `versions` is a prefix of the next, since only records were appended.
+    """A file's record-append clients and recent versions. The content of each version is a prefix of the next.
 
     A snapshot restore can bring back an older version of the inode. Appending to it discards the later versions.
     """
@@ -73,7 +76,7 @@ class History:
 
 
 class TailTable:
-    """All open tails by path, and the append history of each file by inode."""
+    """The unsealed record-append chunks (tails) by file path, and the append history of each file by inode."""
 
     def __init__(self) -> None:
         self._open: dict[str, TailRecord] = {}
@@ -103,18 +106,18 @@ class TailTable:
         return list(self._open.values())
 
     def below(self, path: str) -> list[TailRecord]:
-        """Return the open tails at or below `path`."""
+        """Return the unsealed record-append chunks of the files at or below `path`."""
         return list({tail.handle: tail for _, tail in self.names_below(path)}.values())
 
     def names_below(self, path: str) -> list[tuple[str, TailRecord]]:
-        """Return (path, tail) for each name at or below `path` of a file with an open tail."""
+        """Return (path, unsealed chunk) for each name, at or below `path`, of a file under record append."""
         if not self._above[path]:
             return []
         names = (name for name in self._names if is_below(name, path) and is_detached(name) == is_detached(path))
         return [(name, self._open[self._names[name]]) for name in names]
 
     def check_sealed(self, command: m.Mutation) -> None:
-        """Raise `TailOpen` if the command must wait until a tail at or below one of its paths is sealed."""
+        """Raise `TailOpen` if a record-append chunk at or below one of the command's paths must be sealed first."""
         if not self._open or isinstance(command, _NO_SEAL_NEEDED):
             return
         if isinstance(command, m.SetAttributes) and command.attributes.mtime_us in (None, TIME_NOW):
@@ -126,7 +129,10 @@ class TailTable:
                 raise TailOpen(f"records are being appended at or below {shown(path)}; the tail must be sealed first")
 
     def open(self, tail: TailRecord, aliases: Iterable[str] = ()) -> None:
-        """Add an open tail of a file whose other names are `aliases`; raise `LimitExceeded` if there are too many."""
+        """Register a file's unsealed chunk under its path and its other hard links (`aliases`).
+
+        Raise `LimitExceeded` if too many such chunks are open.
+        """
         if len(self._open) >= OPEN_TAILS_MAX:
             raise LimitExceeded(f"the limit of {OPEN_TAILS_MAX} files open for append is reached; close some appenders")
         self._open[tail.path] = tail
@@ -139,7 +145,7 @@ class TailTable:
                 self._reserved[known] += tail.reserved
 
     def close(self, path: str) -> tuple[str, ...]:
-        """Remove the tail whose record has this path; return the other names of its file."""
+        """Unregister the unsealed chunk that was opened under this path; return the file's other hard links."""
         tail, aliases = self._open.pop(path), self._aliases.pop(path)
         del self._handles[tail.handle]
         for name in (path, *aliases):
@@ -152,7 +158,10 @@ class TailTable:
         return aliases
 
     def move(self, source: str, target: str) -> None:
-        """Follow a subtree that moves without a seal: out of the trash, or within the unlinked list."""
+        """Update the paths of the unsealed chunks in a deleted subtree that moves from `source` to `target`.
+
+        Such a move, out of the trash or among the deleted files that may still be open, does not seal them first.
+        """
 
         def moved(path: str) -> str:
             return target + path[len(source) :] if is_below(path, source) else path
@@ -161,13 +170,13 @@ class TailTable:
             self.open(tail._replace(path=moved(tail.path)), map(moved, self.close(tail.path)))
 
     def reserved(self, path: str) -> int:
-        """Return the stored bytes reserved for the open tails at or below `path`."""
+        """Return the quota bytes, counting replicas, reserved for unsealed chunks at or below `path`."""
         return self._reserved[path]
 
     def leave(self, handle: ChunkHandle, server_id: ServerId) -> bool:
-        """Remove a lost server from a tail's chain; return whether `handle` is an open tail.
+        """Remove a lost server from an unsealed chunk's replication chain; return whether `handle` is such a chunk.
 
-        Each remaining server has all acknowledged records. If no server remains, the tail is dropped.
+        Each remaining server has all acknowledged records. If no server remains, the chunk is dropped.
         """
         tail = self.of_handle(handle)
         if tail is None:
@@ -182,13 +191,13 @@ class TailTable:
     # --- appenders
 
     def seeds(self, inode: int) -> tuple[AppenderState, ...]:
-        """Return the appender states with which a new tail of the file must be initialized."""
+        """Return the per-client deduplication state with which the file's next record-append chunk must start."""
         history = self.histories.get(inode)
         known = () if history is None else history.appenders.items()
         return tuple(AppenderState(appender, item.last_sequence, item.offsets) for appender, item in known)
 
     def remember(self, inode: int, changed: Iterable[AppenderState], closed: Iterable[bytes], now_ms: int) -> None:
-        """Record the appender states reported by a sealed tail, and drop the appenders that were closed."""
+        """Store the per-client deduplication state reported with a sealed chunk, and drop the clients that closed."""
         history = self.histories.pop(inode, None) or History()
         self.histories[inode] = history
         before = len(history.appenders)
@@ -208,7 +217,7 @@ class TailTable:
             self._idle[inode] = None
 
     def require_memory(self) -> None:
-        """Raise `LimitExceeded` if the table has reached its limit of appenders."""
+        """Raise `LimitExceeded` if the cluster has reached its limit of tracked record-append clients."""
         if self._appender_count >= APPENDERS_MAX:
             raise LimitExceeded(
                 f"the limit of {APPENDERS_MAX} open appenders is reached; close appenders after use (idle ones expire "
@@ -238,7 +247,10 @@ class TailTable:
         return oldest is not None and now_ms - oldest.used_ms >= idle_ms
 
     def forget(self, idle_ms: int, limit: int, now_ms: int) -> None:
-        """Drop up to `limit` appenders that no seal has reported for `idle_ms`. An open tail keeps its own copy."""
+        """Drop the deduplication state of up to `limit` record-append clients that have been idle for `idle_ms`.
+
+        A client counts as active whenever a sealed chunk reports it. An unsealed chunk keeps its own copy of the state.
+        """
         for inode, history in list(self.histories.items()):
             if limit <= 0:
                 break

@@ -1,4 +1,4 @@
-"""Subtrees removed from the namespace: the trash, from which they can be undeleted, and the release queue."""
+"""Subtrees removed from the namespace: the trash, from which they can be undeleted, and those queued to be freed."""
 
 from __future__ import annotations
 
@@ -138,7 +138,10 @@ class ReleaseQueue(list[Node]):
     def step(
         self, chunks: ChunkMap, now_ms: int, leave: Callable[[EntryTable[Node]], None], budget: int = RELEASE_STEP_MAX
     ) -> None:
-        """Release up to `budget` extents and nodes. `leave` is called for each shared table that loses a sharer."""
+        """Free up to `budget` extents and nodes of deleted trees.
+
+        Directory entries that another tree still shares are not freed; `leave` is called to drop the reference to them.
+        """
         while self and budget > 0:
             node = self.pop()
             if not isinstance(node, File):

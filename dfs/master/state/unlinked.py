@@ -30,14 +30,14 @@ class Unlinked:
 
 @dataclass(slots=True, eq=False)
 class Expired:
-    """An unreachable subtree whose index rows are being removed, up to the relative path `after` so far."""
+    """An expired deleted tree that is being removed from the inode index. `after` is the last path removed."""
 
     node: Directory
     after: str = ""
 
 
 class UnlinkedList:
-    """Unlinked subtrees by ID, ordered by the end of their lease."""
+    """Deleted files and trees that a mount may still have open, by ID, in the order in which they expire."""
 
     def __init__(self) -> None:
         self.clock_ms = 0
@@ -52,12 +52,12 @@ class UnlinkedList:
 
     @property
     def is_leased(self) -> bool:
-        """Whether a mount has reported within the lease time."""
+        """Whether any mount has renewed the lease on deleted but open files recently enough for it to be valid."""
         return self.leased_until_ms > self.clock_ms
 
     @property
     def is_lease_fresh(self) -> bool:
-        """Whether renewing the lease would change nothing."""
+        """Whether the mounts' lease has its full duration left, so that renewing it would change nothing."""
         return self.leased_until_ms == self.clock_ms + HOLDER_LEASE_MS
 
     def renew_lease(self) -> None:
@@ -70,7 +70,7 @@ class UnlinkedList:
         return iter(self._entries.items())
 
     def add(self, path: str, node: Node) -> int:
-        """Keep a subtree until the current lease ends; return its ID."""
+        """Keep a deleted file or tree until the mounts' current lease ends; return its ID."""
         self.restore(self.next_id, Unlinked(path, node, self.leased_until_ms))
         self.next_id += 1
         return self.next_id - 1
@@ -85,13 +85,13 @@ class UnlinkedList:
         return entry
 
     def extend(self, number: int) -> None:
-        """Renew the lease, and keep an entry until it ends."""
+        """Renew the mounts' lease, and keep a deleted file or tree until that lease ends."""
         self.renew_lease()
         self._entries[number].until_ms = self.leased_until_ms
         self._entries.move_to_end(number)
 
     def next_due(self) -> int | None:
-        """Return the ID of the oldest entry whose lease has ended."""
+        """Return the ID of the oldest deleted file or tree whose lease has ended."""
         for number, entry in self._entries.items():
             return number if entry.until_ms <= self.clock_ms else None
         return None

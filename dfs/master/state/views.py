@@ -50,7 +50,7 @@ class ChunkView(NamedTuple):
 
 
 class GarbageChunk(NamedTuple):
-    """A chunk released at `since_ms` by the state clock, of which `servers` may still hold replicas."""
+    """A chunk that lost its last reference at `since_ms`, and of which `servers` may still hold replicas."""
 
     handle: ChunkHandle
     length: int
