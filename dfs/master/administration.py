@@ -90,7 +90,7 @@ class ServerAdministration:
         return count, size
 
     def _check_enough_servers(self, server: RegisteredServer, left: int) -> None:
-        """Raise `Conflict` if too few servers would remain for a replication goal that can be met now."""
+        """Raise `Conflict` if draining `server` would leave too few servers for a replication factor now met."""
         present = left + 1
         goals = [row.goal for row in self._state.chunks.sets_on(server.server_id) if row.goal <= present]
         goal = max([*goals, min(self._config.replication, present)])

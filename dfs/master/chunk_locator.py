@@ -41,9 +41,10 @@ _READ_ORDER = (Liveness.ALIVE, Liveness.LATE, Liveness.DEAD)
 
 
 class ServerTable:
-    """The `servers` table of one reply. Each server appears once and is referenced by index.
+    """The list of chunk servers in one reply. Each server appears once, and chunks refer to it by index.
 
-    Without a `view`, which only the leader has, every server is presumed alive.
+    `view` is the liveness information from heartbeats, which only the leader has. Without it, every server is presumed
+    alive.
     """
 
     def __init__(self, state: MasterState, view: ClusterView | None, now_s: float) -> None:
@@ -63,7 +64,7 @@ class ServerTable:
         return index
 
     def indexes(self, servers: Iterable[ServerId]) -> tuple[int, ...]:
-        """Return the table indexes of `servers`, skipping any that are not registered."""
+        """Return the positions of `servers` in the reply's server list, skipping any that are not registered."""
         return tuple(index for server_id in servers if (index := self.index(server_id)) is not None)
 
     def in_read_order(self, servers: Collection[ServerId], rotation: int) -> tuple[int, ...]:
@@ -135,7 +136,7 @@ class ChunkLocator:
     # --- reading ------------------------------------------------------------------------------------
 
     def _read_expiry_ms(self) -> int:
-        """Return the expiry time for READ tokens, rounded down to a step.
+        """Return the expiry time for READ tokens, rounded down to a fraction of the token lifetime.
 
         Rounding lets many readers of a chunk share one token, so it is signed once and each server verifies it once.
         """
@@ -273,9 +274,10 @@ class ChunkLocator:
         )
 
     def _accepts_inline(self, replication: int) -> bool:
-        """Return whether clients may send small chunks inside their commits.
+        """Return whether clients may send the data of small chunks to the masters, inside the commit request.
 
-        The state must have room, and a quorum of masters must be at least as large as the required number of replicas.
+        The masters must have memory for it, and a quorum of masters must be at least as large as the required number of
+        replicas.
         """
         if self._state.level < LEVEL_INLINE or self._state.inline.memory_size >= INLINE_OFFERED_MAX:
             return False
@@ -298,7 +300,10 @@ class ChunkLocator:
         return plan_chains(candidates, count, replication, self._config.chunk_size, self._rng.random)
 
     def _uses_writer_id(self, message: m.Allocate) -> bool:
-        """Return whether new handles embed a writer ID. A put that started without one continues without one."""
+        """Return whether new chunk handles embed a writer ID, which identifies the upload that they belong to.
+
+        An upload that started without a writer ID continues without one.
+        """
         if not message.is_kept or self._state.level < LEVEL_WRITERS:
             return False
         return not message.first or self._state.writer_of(message.first) is not None
@@ -311,14 +316,20 @@ class ChunkLocator:
         return new_writers_handle(now_ms, writer, self._state.life, self._number)
 
     def _needed(self, replication: int) -> int:
-        """Return the minimum length of a chain. Draining and replaced servers do not count toward the cluster size."""
+        """Return the minimum number of servers that must store a new chunk, given the size of the cluster.
+
+        Servers that are draining, or whose address another server has taken over, do not count toward that size.
+        """
         servers = self._state.servers()
         replaced = replaced_servers(servers, self._view)
         count = sum(not server.is_leaving and server.server_id not in replaced for server in servers)
         return replicas_needed(self._config.replicas_min, replication, count)
 
     def _awaits_first_heartbeats(self) -> bool:
-        """Return whether a new leader is still waiting for first heartbeats; until then, short chains are refused."""
+        """Return whether a new leader is still waiting for the chunk servers' first heartbeats.
+
+        During that time, it refuses to allocate a chunk on fewer servers than requested.
+        """
         if not self._view.is_new_leader(self._clock.monotonic()):
             return False
         seen = (self._view.get(server.server_id) for server in self._state.servers())

@@ -58,9 +58,13 @@ def classify(
 ) -> Verdict:
     """Classify a replica held by `server_id`; `chunk` is the chunk map's entry for the same handle.
 
-    A replica length of 0 means that only the handle is known. `is_given_up` says that the state has recorded the
-    chunk's put as abandoned; the state recognizes its own handles, so any number of such replicas may be deleted.
-    `born_ms` and `horizon_ms` come from the replicated state: a chunk server's clock never determines a replica's age.
+    A replica length of 0 means that only the handle is known. `is_given_up` means that the replicated state records the
+    chunk's upload as abandoned. That is true only of handles that this state allocated, so any number of such replicas
+    may be deleted.
+
+    An unknown replica is kept if it was allocated before `born_ms`, the creation time of the replicated state.
+    Otherwise it is an orphan if it was allocated before `horizon_ms`, the cutoff time for commits. Both times come from
+    the replicated state: a chunk server's clock never determines a replica's age.
     """
     if chunk is not None:
         if replica.length and (replica.length, replica.crc) != (chunk.length, chunk.crc):
@@ -76,18 +80,19 @@ def classify(
 
 
 class ReportTally:
-    """Per-page counts of the replicas that the state cannot account for, in a server's last report and since.
+    """Counts the replicas on one chunk server that the masters do not know, per page of its last full report and since.
 
-    Interrupted puts leave a few orphans. If orphans are numerous and make up most of a server's replicas, the masters
-    have probably lost their state and created a new one with a lagging clock, so that the state's creation time does
-    not identify the replicas as foreign. They are then counted as strays and kept.
+    Interrupted uploads leave a few orphans (chunks that were never committed). If most of a server's replicas look like
+    orphans, and there are many, the masters have probably lost their metadata and started again with a lagging clock,
+    so that the old replicas appear newer than the metadata. They are then included in `stray_count` and are not
+    deleted.
     """
 
     def __init__(self) -> None:
         self._pages: dict[int, tuple[int, int, int]] = {}
 
     def begin(self, page: int) -> None:
-        """Reset the counts of a page. Page 0 resets all pages."""
+        """Reset the replica counts for one page of a chunk report. Page 0 starts a new report and resets all pages."""
         if page == 0:
             self._pages.clear()
         self._pages.pop(page, None)
@@ -102,7 +107,7 @@ class ReportTally:
 
     @property
     def has_too_many_orphans(self) -> bool:
-        """Whether there are so many orphans that deleting them would be unsafe."""
+        """Whether so many replicas look like orphans that metadata may have been lost, making deletion unsafe."""
         orphans, count = (sum(page[index] for page in self._pages.values()) for index in (1, 2))
         return orphans > ORPHANS_MAX and 2 * orphans > count
 
@@ -160,7 +165,10 @@ class ReportReceiver:
         self._page = -1
 
     def accept(self, report: ChunkReport, now_s: float) -> None:
-        """Add the next page, or accept a retransmission of the last; raise `InvalidArgument` if it is out of order."""
+        """Add the next page of the report, or accept a retransmission of the previous one.
+
+        Raise `InvalidArgument` if the page is out of order.
+        """
         handles = [replica.handle for replica in report.replicas]
         is_resend = report.page == self._page
         follows = is_resend or (report.page == self._page + 1 and not self.is_complete)

@@ -31,9 +31,9 @@ log = get_logger(__name__)
 
 
 def bounds_of(others: Iterable[float]) -> tuple[float, float]:
-    """Return the earliest and latest time that one more clock may show without being outvoted by `others`.
+    """Return the earliest and latest plausible time for one clock, given the readings of the `others`.
 
-    A clock is outvoted if a majority of all clocks, counting itself, are ahead of it, or a majority are behind it.
+    A clock is implausible if a majority of all clocks, counting itself, are ahead of it, or a majority are behind it.
     """
     shown = sorted(others)
     spare = len(shown) // 2 - 1

@@ -1,7 +1,7 @@
-"""Diagnostic queries on the leader: surveys of files and their chunks, and the workload of the chunk servers.
+"""Diagnostic queries on the leader: paged listings of files with their chunks, and the load on the chunk servers.
 
-Both run after a read barrier. Each survey page is a consistent snapshot and is small, so that the event loop can serve
-other requests between pages.
+Both run after a read barrier. Each page of a listing is a consistent snapshot and is small, so that the event loop can
+serve other requests between pages.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Diagnosis:
         """Return one page of files and their chunks."""
         if not 1 <= message.limit <= m.SURVEY_STEPS_MAX or message.extents_told < 0:
             raise InvalidArgument(
-                f"survey limit must be between 1 and {m.SURVEY_STEPS_MAX} and the extent index must not be negative, "
+                f"page size must be between 1 and {m.SURVEY_STEPS_MAX} and the extent index must not be negative, "
                 f"got {message.limit} and {message.extents_told}"
             )
         await self._leadership.barrier(context.deadline)
@@ -60,7 +60,7 @@ class Diagnosis:
         )
 
     def _tail_of(self, root: str, found: FoundFile) -> TailRecord | None:
-        """Return a file's open tail if this page contains the file's last extent. A tail is not an extent yet."""
+        """Return a file's unsealed record-append chunk, if any, when this page reaches the end of its extent list."""
         if found.first_extent + len(found.extents) < found.extent_count:
             return None
         return self._state.tails.at(paths.join(root, found.path) if found.path else root)
@@ -94,7 +94,7 @@ class Diagnosis:
 
 
 class _ChunkTable:
-    """The `chunks` table of one reply. Each chunk appears once and is referenced by index."""
+    """The list of chunks in one `SurveyFiles` reply. Each chunk appears once, and files refer to it by index."""
 
     def __init__(self, state: MasterState, servers: ServerTable, token: Callable[[ChunkHandle], bytes]) -> None:
         self._state, self._servers, self._token = state, servers, token

@@ -163,7 +163,7 @@ def _snapshot_path(row: rows.SnapshotRow) -> str:
 
 
 class _Trees:
-    """Tracks the tree (live, trash, snapshot, ...) and the path of successive node rows."""
+    """Reconstructs the path of each file or directory in a checkpoint, and its tree (live, trash, snapshot, ...)."""
 
     def __init__(self) -> None:
         self.trash_ids: list[int] = []
@@ -174,7 +174,7 @@ class _Trees:
         self._tree = ""
 
     def locate(self, depth: int, name: str) -> tuple[str, str]:
-        """Return the tree and the path of the next row."""
+        """Return the tree (such as "live" or "trash:7") and the path of the next node in depth-first order."""
         if depth == 0:
             self._tree = self._next_tree(name)
         del self._names[max(0, depth - 1) :]
@@ -237,7 +237,7 @@ def _node_record(full: rows.FullNodeRow, trees: _Trees) -> dict[str, Any]:
 
 
 def import_pieces(lines: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the checkpoint pieces of an export; raise `StorageCorrupt`, naming the invalid line.
+    """Convert an export to checkpoint segments; raise `StorageCorrupt`, naming the invalid line.
 
     The checksum is in the trailer, so the data is verified only once the iterator is exhausted.
     """
@@ -245,7 +245,7 @@ def import_pieces(lines: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class _Importer:
-    """Converts export lines, in order, to checkpoint pieces."""
+    """Converts the lines of an export, in order, to the encoded segments of a checkpoint."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()

@@ -64,10 +64,10 @@ class InlineChunks:
     # --- accepting inline chunks ----------------------------------------------------------------------
 
     def with_handles(self, command: m.Mutation) -> m.Mutation:
-        """Return a client's command with handles assigned to its inline chunks.
+        """Return a client's command with handles assigned to its inline chunks (those whose data is in the command).
 
-        Content is stripped if it must not enter the log, because the feature level is too low or its checksum is wrong.
-        The state then rejects the chunk, since it has neither content nor replicas.
+        The data is stripped if it must not enter the log, because the feature level is too low or its checksum is
+        wrong. The state machine then rejects the chunk, since it has neither data nor replicas.
         """
         chunks: Sequence[NewChunk] = getattr(command, "chunks", ())
         if not any(chunk.content for chunk in chunks):
@@ -82,7 +82,10 @@ class InlineChunks:
     # --- clients without inline support ---------------------------------------------------------------
 
     async def without_inline(self, ask: Callable[[], Awaitable[m.Message]], deadline: Deadline) -> m.Message:
-        """Return the reply of `ask` for a client without inline support, first moving its chunks to chunk servers."""
+        """Return the reply of `ask` for an older client that cannot read chunk data stored on the masters.
+
+        Any such (inline) chunks in the reply are first moved to chunk servers.
+        """
         while True:
             reply = await ask()
             if not (handles := _inline_handles(reply)):
@@ -91,7 +94,7 @@ class InlineChunks:
             await self._move_for_reader(handles, deadline)
 
     async def _move_for_reader(self, handles: Collection[ChunkHandle], deadline: Deadline) -> None:
-        """Move chunks that a reader is waiting for, and raise the error if the move fails.
+        """Move inline chunks to chunk servers for a waiting reader, and raise the error if the move fails.
 
         A move that outlasts the reader's timeout continues in the background, so each retry finds more chunks moved.
         """
@@ -141,10 +144,10 @@ class InlineChunks:
         return groups
 
     async def _move_group(self, goal: int, handles: Sequence[ChunkHandle], failed: set[ServerId]) -> int:
-        """Store chunks on one chain, record the replicas in the chunk map, and only then drop the inline bytes.
+        """Write inline chunks to `goal` chunk servers, record the replicas, and only then drop the masters' copy.
 
-        A replica that is lost in between is removed from the map as usual. The state checks the map when it applies the
-        command, and keeps the bytes of any chunk that is no longer on the whole chain.
+        A replica that is lost in between is removed from the chunk map as usual. The state machine checks the map when
+        it applies the command, and keeps the data of any chunk that is no longer on all of these servers.
         """
         chain = self._access.chain(goal, failed)
         servers = tuple(server.server_id for server in chain)

@@ -104,7 +104,10 @@ class Leadership:
             raise self.refusal() from None
 
     def now_ms(self) -> int:
-        """Return the timestamp for a new command. It sets the state clock, which never goes back and drives expiry."""
+        """Return the timestamp for a new command.
+
+        Timestamps advance the clock of the replicated state, which never goes back and determines what expires.
+        """
         now_ms, state_ms = self.clock.wall_ms(), self._state_ms()
         if now_ms < state_ms:
             return self._slewed_ms(state_ms)
@@ -113,7 +116,7 @@ class Leadership:
         return state_ms if state_ms and now_ms - state_ms > CLOCK_JUMP_MAX_MS else now_ms
 
     def _slewed_ms(self, state_ms: int) -> int:
-        """Return a slowly advancing timestamp while the state clock is ahead of wall-clock time.
+        """Return a slowly advancing timestamp while the replicated state's clock is ahead of wall-clock time.
 
         This happens after a majority of clocks was wrong. If the state clock simply stopped, no garbage, trash or
         session would expire until wall-clock time caught up, which could take years.

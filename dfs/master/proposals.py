@@ -34,7 +34,10 @@ log = get_logger(__name__)
 
 
 class Pending(DirectFuture):
-    """The future reply to a request. The log calls `on_complete`, which passes the result or error to `on_end`."""
+    """A future for the reply to a request that waits for the Raft log.
+
+    The log calls `on_complete`, which passes the result or error to the `on_end` callback.
+    """
 
     __slots__ = ("_on_end", "begun_s", "deadline", "deadline_s", "message")
 
@@ -50,7 +53,7 @@ class Pending(DirectFuture):
 
 
 class ProposalQueue:
-    """Submits client mutations to the replicated log, sealing open tails when required. Not thread-safe."""
+    """Submits client mutations to the Raft log, first sealing record-append chunks that block them. Not thread-safe."""
 
     def __init__(self, leadership: Leadership, tails: TailCoordinator, state: MasterState, meter: MasterMeter) -> None:
         self._leadership, self._tails, self._state, self._meter = leadership, tails, state, meter
@@ -94,9 +97,10 @@ class ProposalQueue:
             self._give(change, result)
 
     def _sets_mtime_of_open_tail(self, command: Mutation) -> bool:
-        """Return whether the command sets the mtime of a file with an open tail, which sealing would overwrite.
+        """Return whether the command sets the mtime of a file that has an unsealed record-append chunk.
 
-        The state machine accepts such a command, as it does in format 1, so the leader has to seal first.
+        Sealing the chunk later would overwrite that mtime. The state machine accepts such a command, for compatibility
+        with format 1, so the leader has to seal first.
         """
         if isinstance(command, Touch) and command.mtime_ms:
             with contextlib.suppress(DfsError):  # the state machine will return the same error
@@ -109,7 +113,7 @@ class ProposalQueue:
         task.add_done_callback(self._sealing.discard)
 
     async def _seal(self, change: Pending) -> None:
-        """Seal the open tails that block a mutation, then propose it."""
+        """Seal the open record-append chunks that block a mutation, then propose the mutation."""
         try:
             async with asyncio.timeout(change.deadline.remaining_s() + SEAL_GRACE_S):
                 reply = await self._tails.propose_sealed(change.message, change.deadline)

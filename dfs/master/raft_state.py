@@ -352,7 +352,7 @@ class MasterState:
 
     @property
     def horizon_ms(self) -> int:
-        """The orphan horizon: a chunk allocated before this time can no longer be committed."""
+        """The cutoff time for commits: an uncommitted chunk that was allocated earlier is an orphan."""
         return self._parts.horizon_ms
 
     def is_given_up(self, handle: ChunkHandle) -> bool:
@@ -360,17 +360,20 @@ class MasterState:
         return self._parts.is_given_up(handle)
 
     def writer_of(self, handle: ChunkHandle) -> int | None:
-        """Return the writer ID encoded in `handle`, or None if the handle has none from this incarnation."""
+        """Return the ID of the upload that a chunk handle belongs to.
+
+        Return None if the handle has no such ID, or was allocated by another incarnation of the replicated state.
+        """
         return writer_of(handle, self.life) if len(handle) == ID_SIZE else None
 
     @property
     def life(self) -> int:
-        """The incarnation ID, which marks the chunk handles allocated by this state; 0 until it is assigned."""
+        """The ID of this incarnation of the replicated state, which marks its chunk handles; 0 until assigned."""
         return self._parts.writers.life
 
     @property
     def writers(self) -> WriterTable:
-        """The table of abandoned writes. Callers must not modify it."""
+        """The record of which uploads were abandoned and can no longer commit. Callers must not modify it."""
         return self._parts.writers
 
     def begin_new_incarnation(self) -> None:
@@ -388,9 +391,9 @@ class MasterState:
 
     @property
     def born_ms(self) -> int:
-        """The creation time of this incarnation, or `TIME_MAX_MS` until its first command is applied.
+        """The time at which the replicated state was created or imported; `TIME_MAX_MS` until its first command.
 
-        A chunk allocated earlier was not allocated by this incarnation.
+        A chunk allocated earlier belongs to an earlier incarnation of the cluster.
         """
         return self._parts.born_ms or TIME_MAX_MS
 
@@ -467,7 +470,7 @@ class MasterState:
         return self._parts.tails
 
     def room_at(self, path: str) -> tuple[int, str]:
-        """Return the stored bytes by which a file can grow, and the directory of the tightest quota ("" if none)."""
+        """Return the quota left for a file in bytes, counting replicas, and that quota's directory ("" if none)."""
         return self._parts.room_at(path)
 
     def names_of(self, path: str) -> list[str]:
@@ -496,7 +499,10 @@ class MasterState:
         )
 
     def contents(self, paths: Iterable[str]) -> Iterator[tuple[str, Node, tuple[Extent, ...] | None]]:
-        """Yield (path, node, extents) for each existing directory or regular file; extents as in `content_below`."""
+        """Yield (path, node, extents) for each of `paths` that is a directory or a regular file.
+
+        The extents are None if the file has too many for one reply, has an unsealed chunk, or has a hole.
+        """
         for path in paths:
             if self._parts.restore is not None:
                 self._parts.restore.check(path, is_shallow=True)
@@ -612,7 +618,8 @@ class MasterState:
     def next_trash_expiry_ms(self) -> int | None:
         """Return when the leader should next propose `ExpireTrash`, by the state clock, or None if it need not.
 
-        While incremental work is pending the answer is the current time, because each command advances that work.
+        While incremental work, such as freeing a deleted tree, is pending the answer is the current time, because each
+        command advances that work.
         """
         parts = self._parts
         if parts.has_steps:
@@ -661,7 +668,7 @@ class MasterState:
 
     @property
     def has_unlinked_lease(self) -> bool:
-        """Whether a mount holds the lease that keeps deleted but open files, so that its clock must advance."""
+        """Whether a mount holds the lease that keeps deleted but open files. The leader must then age that lease."""
         return self._parts.unlinked.is_leased
 
     @property
@@ -670,7 +677,7 @@ class MasterState:
         return self._parts.index_build is not None or self._parts.restore is not None
 
     def plan_pins(self, inodes: Iterable[int]) -> commands.PinInodes | None:
-        """Return the command that keeps these open files alive, or None if the state already does."""
+        """Return the command that keeps these open files after deletion, or None if no command is needed."""
         parts = self._parts
         nameless = tuple(inode for inode in inodes if parts.namespace.unlinked_name(inode) is not None)
         return commands.PinInodes(nameless) if nameless or not parts.unlinked.is_lease_fresh else None

@@ -117,7 +117,7 @@ class RecentChanges:
             del self._waiting[event]
 
     def _changes_since(self, message: m.FollowChanges) -> tuple[Change, ...] | None:
-        """Return what other sessions changed after `message.after`, or None if there is a gap."""
+        """Return what other sessions changed after `message.after`, or None if that history is not available."""
         count = self._last - message.after
         if message.feed != self._feed or not 0 <= count <= len(self._kept):
             return None

@@ -1,7 +1,8 @@
-"""The leader's side of the chunk server protocol: registrations, heartbeats, full reports, and orders in the replies.
+"""The leader's side of the chunk server protocol: registrations, heartbeats and full chunk reports.
 
-The changes in a heartbeat are first applied to the chunk map and then complete any matching orders. The reply carries
-the orders that are due (dfs.master.healing). Replicas are classified by pure code in dfs.master.chunk_report.
+The replica changes in a heartbeat are first applied to the chunk map and then complete any matching copy or delete
+requests (*orders*). The reply carries the requests that are due (dfs.master.healing). Replicas are classified by pure
+code in dfs.master.chunk_report.
 
 All state here is soft and lasts for one leadership term: a new leader asks every server to register and report again.
 """
@@ -55,7 +56,7 @@ ItemT = TypeVar("ItemT")
 
 
 class ServerSession:
-    """The leader's soft state for one incarnation of one chunk server."""
+    """What the leader keeps in memory about one chunk server process: report progress and pending deletions."""
 
     def __init__(self) -> None:
         self.queue = DeleteOrders()
@@ -139,7 +140,7 @@ class Reports:
 
     @property
     def stray_count(self) -> int:
-        """The number of replicas that were stored under a different master state."""
+        """The number of replicas that appear to belong to lost or replaced master metadata, and so are not deleted."""
         return sum(session.tally.stray_count for session in self._sessions.values())
 
     # --- registration -------------------------------------------------------------------------------
@@ -189,7 +190,7 @@ class Reports:
     # --- heartbeats -----------------------------------------------------------------------------------
 
     async def heartbeat(self, message: m.Heartbeat) -> m.HeartbeatReply:
-        """Apply a heartbeat's changes to the chunk map, and reply with the orders that are due."""
+        """Apply a heartbeat's changes to the chunk map, and reply with the copy and delete requests that are due."""
         self._leadership.require()
         _check_heartbeat(message)
         server_id, now_s = message.server_id, self._clock.monotonic()
@@ -240,7 +241,7 @@ class Reports:
     def _additions(
         self, server_id: ServerId, session: ServerSession, added: Sequence[ReplicaReport], page: int = NO_PAGE
     ) -> list[ReplicaChange]:
-        """Classify a server's replicas, queue delete orders as needed, and return corrections to the chunk map."""
+        """Classify a server's reported replicas, queue deletions as needed, and return corrections to the chunk map."""
         changes = []
         verdicts = [self._classify(server_id, replica) for replica in added]
         session.tally.record(page, verdicts)
@@ -261,7 +262,7 @@ class Reports:
         return changes
 
     def _is_unlisted(self, server_id: ServerId, handle: ChunkHandle) -> bool:
-        """Return whether a replica was unlisted as surplus and has no copy order for the same server."""
+        """Return whether a replica awaits deletion as surplus, and its server was not asked to copy the chunk again."""
         return self._healing.trims.holds(server_id, handle) and not self._healing.copies.is_for(server_id, handle)
 
     def _removals(self, server_id: ServerId, handles: Iterable[ChunkHandle]) -> list[ReplicaChange]:
@@ -271,7 +272,7 @@ class Reports:
         ]
 
     def _gone(self, server_id: ServerId, session: ServerSession) -> list[ChunkHandle]:
-        """Pop one heartbeat's worth of the replicas that were missing from the server's last report.
+        """Dequeue the next batch of replicas that the chunk map lists but the server's last full report lacked.
 
         Replicas that a heartbeat has added since then are not missing and are skipped.
         """
@@ -326,7 +327,7 @@ class Reports:
         session.queue.add(replica, self._clock.monotonic() + wait_s)
 
     async def recheck_unclaimed(self) -> None:
-        """Recheck uncommitted chunks: stop tracking committed ones, and order the deletion of abandoned ones."""
+        """Recheck uncommitted chunks: stop tracking committed ones, and queue the deletion of abandoned ones."""
         claimed: dict[ChunkHandle, float] = {}
         now_s = self._clock.monotonic()
         found_by_s = now_s - HEARTBEATS_AWAITED * self._config.heartbeat_interval_s
@@ -376,7 +377,7 @@ class Reports:
         return True
 
     def _orders(self, server_id: ServerId, session: ServerSession) -> tuple[DeleteReplica, ...]:
-        """Return the delete orders that are due, rechecking each so that a newly committed chunk is not deleted."""
+        """Return the chunks that a server should delete now, rechecking each so that a newly committed one is kept."""
         if not self._leadership.is_leader:
             return ()
         now_s, has_too_many_orphans = self._clock.monotonic(), session.tally.has_too_many_orphans
@@ -422,7 +423,10 @@ class Reports:
     # --- copy orders ----------------------------------------------------------------------------------
 
     def _end_copies(self, message: m.Heartbeat) -> bool:
-        """Record finished and failed copy orders, and return whether there were any. The map is already updated."""
+        """Record the replica copies that a heartbeat reports as finished or failed; return whether there were any.
+
+        The heartbeat's changes must already be in the chunk map.
+        """
         healing, server_id, now_s = self._healing, message.server_id, self._clock.monotonic()
         server = self._state.server(server_id)
         name = "?" if server is None else server.name
@@ -443,7 +447,7 @@ class Reports:
         return bool(finished or failed)
 
     def _copy_orders(self, server_id: ServerId) -> tuple[tuple[CopyReplica, ...], int]:
-        """Return the copy orders for the next reply and their rate limit in bytes per second."""
+        """Return the copy requests for a server's next heartbeat reply, and their rate limit in bytes per second."""
         orders = self._healing.copies.of(server_id)
         is_low_priority = bool(orders) and not any(order.plan.work is Work.COPY for order in orders)
         rate = self._config.balance_rate if is_low_priority else self._config.repair_rate
@@ -459,7 +463,7 @@ class Reports:
     # --- full reports ----------------------------------------------------------------------------------------
 
     async def report(self, message: m.ChunkReport, deadline: Deadline) -> m.ChunkReportReply:
-        """Process one page of a full report: add unlisted replicas to the chunk map and queue deletions."""
+        """Process one page of a full chunk report: add valid replicas that the chunk map lacks, and queue deletions."""
         self._leadership.require()
         if len(message.replicas) > m.REPORT_PAGE_MAX:
             raise InvalidArgument(f"a chunk report page may contain at most {m.REPORT_PAGE_MAX} replicas")

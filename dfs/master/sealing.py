@@ -1,7 +1,9 @@
-"""Choose the length at which a tail is sealed, and on which servers (docs/internals/record-append.md). Pure.
+"""Choose the final length of a record-append chunk (a *tail*), and the servers that keep it as a replica. Pure.
 
-An acknowledgement requires every server of the chain, so each fenced server holds all acknowledged records, and no more
-can be acknowledged. Any reported length is therefore safe; the rules here aim to keep as many replicas as possible.
+The leader first fences the chunk's servers: each stops accepting records and reports its length. A record is
+acknowledged only when every server has it, so each fenced server holds all acknowledged records, and no more can be
+acknowledged. Any reported length is therefore safe; the rules here aim to keep as many replicas as possible. See
+docs/internals/record-append.md.
 """
 
 from __future__ import annotations
@@ -14,18 +16,19 @@ from dfs.net.messages import FenceTailReply
 
 @dataclass(frozen=True, slots=True)
 class SealPlan:
-    """A plan to publish `length` bytes on `servers`, which are indexes into the fence replies."""
+    """The final `length` of a record-append chunk, and the `servers` that keep it, as indexes into their replies."""
 
     length: int
     servers: tuple[int, ...]
 
 
 def plan_seal(answers: Sequence[FenceTailReply]) -> SealPlan | None:
-    """Return the seal plan, or None if no server replied and the caller must retry later.
+    """Choose the final length of a record-append chunk from its servers' replies; return None if there are none.
 
-    A published replica is immutable, so its length wins (the longest, if two leaders published on different servers).
-    Otherwise use the minimum length among servers that did not restart, so that all of them keep their replica.
-    Otherwise use the maximum among restarted servers, because a corrupt last round on one disk looks like a torn write.
+    If a server has already sealed its replica, that length is used, because a sealed replica is immutable (the longest,
+    if two leaders sealed on different servers). Otherwise use the minimum length among servers that did not restart, so
+    that all of them keep their replica. Otherwise use the maximum among restarted servers, because one of them may have
+    mistaken a corrupt last batch of records for a torn write and truncated it.
     """
     published = [answer.published_length for answer in answers if answer.published_length >= 0]
     fresh = [answer.length for answer in answers if answer.is_fresh]

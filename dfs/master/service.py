@@ -286,7 +286,9 @@ class MasterService:
 
     def _list_directory(self, message: m.ListDirectory) -> m.Message:
         if not 1 <= message.limit <= m.LIST_LIMIT_MAX:
-            raise InvalidArgument(f"{message.limit} entries were asked for; 1 to {m.LIST_LIMIT_MAX} go in one call")
+            raise InvalidArgument(
+                f"listing limit must be between 1 and {m.LIST_LIMIT_MAX} entries, got {message.limit}"
+            )
         page = self.state.list_directory(message.path, message.after, message.limit, with_xattrs=message.with_xattrs)
         return self._listed(message.path, *page)
 
@@ -351,7 +353,10 @@ class MasterService:
     # --- writes ---------------------------------------------------------------------------------------------
 
     async def _keep_open(self, message: m.KeepOpen, context: RequestContext) -> m.Message:
-        """Keep a mount's open files alive. Only inodes without a name, and the periodic lease renewal, are logged."""
+        """Handle a mount's list of open inodes, so that deleted files are kept while they are open.
+
+        A command is logged only for inodes that have no name left, and to renew the mounts' lease.
+        """
         if len(message.inodes) > m.OPEN_INODES_MAX:
             raise LimitExceeded(f"request names {len(message.inodes)} inodes, the limit is {m.OPEN_INODES_MAX}")
         await self.leadership.barrier(context.deadline)
@@ -367,8 +372,8 @@ class MasterService:
         A deposed leader that does not know it yet can allocate safely. Handles are random, so they do not collide.
         Tokens are signed with the key that all masters share. Placement uses heartbeats from within `dead_after`, as on
         the real leader, and the client retries a failed chain elsewhere. The chunks are invisible until their commit,
-        which the real leader validates against its own state: it rejects unregistered servers and chunks older than the
-        orphan horizon (docs/internals/healing.md). A round trip to the other masters would add nothing.
+        which the real leader validates against its own state: it rejects unregistered servers and chunks allocated more
+        than `orphan_grace` ago (docs/internals/healing.md). A round trip to the other masters would add nothing.
         """
         self.leadership.require()
         return self._access.allocate(message)

@@ -1,4 +1,4 @@
-"""Record append on the leader: open tails, seal them, and tell chunk servers which ones to delete.
+"""Record append on the leader: open and seal the last chunk of a file, and tell servers which leftovers to delete.
 
 A tail is the open last chunk of a file that is being appended to. Every step is idempotent, so any leader can repeat it
 after a failure (docs/internals/record-append.md). dfs.master.sealing chooses the length at which to seal.
@@ -55,7 +55,10 @@ log = get_logger(__name__)
 
 
 class TailCoordinator:
-    """Handles OpenTail, CloseTail, EndTail and TailReport. Operations on one file are serialized."""
+    """Opens and seals tails, the unsealed last chunks of files under record append.
+
+    Handles OpenTail, CloseTail, EndTail and TailReport. Operations on one file are serialized.
+    """
 
     def __init__(
         self,
@@ -79,7 +82,7 @@ class TailCoordinator:
     # --- requests -------------------------------------------------------------------------------------
 
     async def open(self, request: m.OpenTail, deadline: Deadline) -> m.OpenTailReply:
-        """Return the open tail of a file, first sealing the current one if it is broken."""
+        """Return the chunk to which a file's records are appended. If it has failed, seal it and open another."""
         excluded = self._server_ids(request.failed)
         for _ in range(CREATE_TRIES_MAX):
             async with self._locked(request, deadline) as message:
@@ -99,7 +102,7 @@ class TailCoordinator:
                 if tail is not None:
                     return self._opened(tail)
         raise errors.NotEnoughServers(
-            f"could not open a tail for appending to {shown(request.path)}; see the leader's log"
+            f"could not create a chunk for appending to {shown(request.path)}; see the leader's log"
         )
 
     @contextlib.asynccontextmanager
@@ -116,13 +119,13 @@ class TailCoordinator:
             deadline.check("waiting for a file that is being renamed")
 
     async def close(self, message: m.CloseTail, deadline: Deadline) -> m.Done:
-        """Seal a tail if it is still its file's open tail."""
+        """Seal the given record-append chunk, unless it is no longer the open last chunk of its file."""
         await self._leadership.barrier(deadline)
         await self.seal(self._state.followed(message).path, message.handle)
         return m.Done()
 
     async def end(self, message: m.EndTail, deadline: Deadline, *, asked_by: str) -> m.EndTailReply:
-        """Seal a file's tail for an administrator, or discard it on request if no server can seal it."""
+        """Seal a file's record-append chunk for an administrator, or discard it on request if no server can seal it."""
         await self._leadership.barrier(deadline)
         message = self._state.followed(message)
         async with self._file_lock(message.path):
@@ -147,12 +150,12 @@ class TailCoordinator:
             return m.EndTailReply("given_up" if is_discarded else "sealed", added, max(0, reported), names)
 
     async def _discard(self, tail: TailRecord, reported: int, asked_by: str, *, is_forced: bool) -> bool:
-        """Discard a tail and its data; return False if it was sealed in the meantime.
+        """Discard an unsealed record-append chunk and its data; return False if it was sealed in the meantime.
 
-        If every server of the chain confirms that it does not have the tail, none can acknowledge a record for it,
-        because only a master's `CreateTail` creates one. A server with a missing disk does not confirm this, nor does a
-        server confirm it for another whose address it took over. If an import reopened the tail, its sealed replica may
-        be on any server, so all servers are asked.
+        If every server of the replication chain confirms that it does not have the chunk, none can acknowledge a record
+        for it, because only a master's `CreateTail` creates one. A server with a missing disk does not confirm this,
+        nor does a server confirm it for another whose address it took over. If the chunk is open in imported metadata,
+        it may have been sealed and moved to any server since the export, so all servers are asked.
         """
         others = self._outside(tail) if self._is_imported(tail) else []
         reasons = await asyncio.gather(
@@ -179,7 +182,7 @@ class TailCoordinator:
         return True
 
     async def _why_may_have_tail(self, tail: TailRecord, server_id: ServerId) -> str:
-        """Return why this server may still have the tail, or an empty string if it confirms that it does not."""
+        """Return why this server may still have the unsealed chunk, or "" if it confirms that it does not."""
         server = self._state.server(server_id)
         if server is None:
             return ""
@@ -195,14 +198,17 @@ class TailCoordinator:
         return f"{server.name} ({server.address}): it has the tail but could not publish it"
 
     async def seal(self, path: str, handle: ChunkHandle) -> None:
-        """Seal a tail unless it is already sealed; raise `NotEnoughServers` if its servers are unavailable."""
+        """Seal a record-append chunk if it is still open; raise `NotEnoughServers` if its servers are unavailable."""
         async with self._file_lock(path):
             tail = self._state.tails.at(path)
             if tail is not None and tail.handle == handle:
                 await self._seal(tail)
 
     async def report(self, message: m.TailReport, deadline: Deadline) -> m.TailReportReply:
-        """Record reported tail lengths, and reply with the tails that neither a file nor a repair can still need."""
+        """Record the lengths of a server's unsealed chunks, and reply with those that it may delete.
+
+        These are the chunks that neither a file nor a repair can still need.
+        """
         await self._leadership.barrier(deadline)
         held = message.tails[: m.TAIL_REPORT_MAX]
         now_s = self._clock.monotonic()
@@ -220,7 +226,10 @@ class TailCoordinator:
         return m.TailReportReply(tuple(handle for handle in over if handle not in needed))
 
     def with_tail_sizes(self, directory: str, entries: tuple[FileStatus, ...]) -> tuple[FileStatus, ...]:
-        """Add the last reported length of open tails to listed file sizes. Unlike `stat`, this may lag by seconds."""
+        """Add the last reported length of unsealed chunks to listed file sizes.
+
+        Unlike the size from `stat`, the result may lag by seconds.
+        """
         reported = {
             name: self._seen.get(tail.handle, (0, 0.0))[0] for name, tail in self._state.tails.names_below(directory)
         }
@@ -233,7 +242,7 @@ class TailCoordinator:
         )
 
     def due(self) -> list[tuple[TailRecord, str]]:
-        """Return the tails that should be sealed now, each with the reason."""
+        """Return the open record-append chunks that should be sealed now, each with the reason."""
         now_s = self._clock.monotonic()
         found = []
         for tail in self._state.tails.all():
@@ -258,9 +267,10 @@ class TailCoordinator:
         return state.born_ms <= allocated_ms(handle) < state.horizon_ms
 
     def _is_needed(self, handle: ChunkHandle, server_id: ServerId) -> bool:
-        """Return whether a server must keep its tail data because the sealed chunk has too few live replicas.
+        """Return whether a server must keep its unsealed copy of a chunk that has too few live sealed replicas.
 
-        A server that is unreachable for two seconds misses the seal. After a power failure, that can be all but one.
+        A server that is unreachable for two seconds is left out when the chunk is sealed. After a power failure, that
+        can be all servers but one.
         """
         chunk, now_s = self._state.chunk(handle), self._clock.monotonic()
         if chunk is None or server_id in chunk.servers:
@@ -272,7 +282,7 @@ class TailCoordinator:
         return live < min(chunk.goal, REPLICAS_MIN)
 
     async def recover_missed_seals(self) -> None:
-        """Publish tails as replicas on servers that missed the seal, if the chunk has too few replicas."""
+        """Have servers that missed the sealing of a chunk turn their copy into a replica, if the chunk has too few."""
         now_s = self._clock.monotonic()
         self._missed_seals = {item: at_s for item, at_s in self._missed_seals.items() if self._is_needed(*item)}
         due = [item for item, at_s in self._missed_seals.items() if at_s <= now_s][:SEALS_PER_RUN]
@@ -292,7 +302,7 @@ class TailCoordinator:
     # --- mutations that need sealed files --------------------------------------------------------------------
 
     async def propose_sealed(self, command: m.Mutation, deadline: Deadline) -> m.Message:
-        """Seal the open tails that block a mutation and propose it, retrying until the state accepts it."""
+        """Seal the record-append chunks that block a mutation and propose it, retrying until it is not blocked."""
         while True:
             paths = list(named_paths(self._state.followed(command)))  # resolve again: a symlink may have changed
             self._held.update(paths)
@@ -306,14 +316,14 @@ class TailCoordinator:
                 return reply
 
     async def _wait_free(self, path: str, deadline: Deadline) -> None:
-        """Wait while a pending mutation needs the file sealed; new tails would starve the mutation."""
+        """Wait while a pending mutation needs the file's last chunk sealed; opening another chunk would starve it."""
         while self._held and any(is_below(name, held) for name in self._state.names_of(path) for held in self._held):
             deadline.check("waiting for a pending change to the file")
             await asyncio.sleep(HELD_PAUSE_S)
 
     @contextlib.asynccontextmanager
     async def _file_lock(self, path: str) -> AsyncIterator[None]:
-        """Hold the lock that serializes tail operations on `path`."""
+        """Hold the lock that serializes opening and sealing the record-append chunks of `path`."""
         lock, count = self._locks.get(path) or (asyncio.Lock(), 0)
         self._locks[path] = (lock, count + 1)
         try:
@@ -328,7 +338,7 @@ class TailCoordinator:
     # --- opening ------------------------------------------------------------------------------------------------
 
     async def _begin(self, message: m.OpenTail, excluded: set[ServerId]) -> TailRecord | None:
-        """Create a tail on a chain and record it in the state; return None if the caller should retry."""
+        """Create a record-append chunk on its servers and log it; return None if the caller should retry."""
         inode, version, base, replication = self._file(message)
         seeds = self._state.tails.seeds(inode)  # `BeginTail` verifies that these and the version are still current
         try:
@@ -357,7 +367,7 @@ class TailCoordinator:
             excluded |= self._server_ids(failed.split(","))
             return None
         if made.servers != tuple(server.server_id for server in chain):
-            raise errors.ProtocolError(f"tail {id_text(handle)} was created by servers other than those in its chain")
+            raise errors.ProtocolError(f"chunk {id_text(handle)} was created by servers other than those chosen for it")
         try:
             creator = message.creator if self._state.level >= LEVEL_ATTRIBUTES else None
             begin = BeginTail(message.path, inode, version, handle, made.servers, size_max, True, creator)
@@ -373,10 +383,10 @@ class TailCoordinator:
         return self._state.tails.of_handle(handle)
 
     async def _allowed_size(self, message: m.OpenTail, replication: int, chunk_size: int) -> int:
-        """Return the maximum size of a new tail under all quotas; raise `QuotaExceeded`.
+        """Return the maximum size that quotas allow for a new record-append chunk; raise `QuotaExceeded`.
 
-        A tail reserves its maximum size. If too little quota is left, other tails under the same quota are sealed to
-        release their unused reservations.
+        An open chunk reserves its maximum size. If too little quota is left, other open chunks under the same quota are
+        sealed to release their unused reservations.
         """
         wanted, tried = max(1, message.room) * replication, set[ChunkHandle]()
         left, where = self._state.room_at(message.path)
@@ -427,9 +437,9 @@ class TailCoordinator:
         return {server.server_id for server in self._state.servers() if server.address in wanted}
 
     def _is_chain_healthy(self, tail: TailRecord) -> bool:
-        """Return whether no server of the chain is known to be dead, draining or in maintenance.
+        """Return whether no server of an unsealed chunk is known to be dead, draining or in maintenance.
 
-        The tail of a slowly growing file could otherwise keep a draining server in use for months.
+        Without this check, the last chunk of a slowly growing file could keep a draining server in use for months.
         """
         now_s, now_ms = self._clock.monotonic(), max(self._clock.wall_ms(), self._state.clock_ms)
         for server_id in tail.servers:
@@ -443,7 +453,7 @@ class TailCoordinator:
     # --- sealing -------------------------------------------------------------------------------------------------
 
     async def _seal(self, tail: TailRecord) -> None:
-        """Seal a tail; raise `NotEnoughServers` if no server of the chain replies.
+        """Seal a record-append chunk; raise `NotEnoughServers` if none of its servers replies.
 
         Sealing continues if the caller is cancelled, so that a caller with a short timeout still makes progress.
         """
@@ -459,7 +469,10 @@ class TailCoordinator:
             task.exception()  # mark it as retrieved: all waiters may have been cancelled
 
     async def _seal_copies(self, tail: TailRecord) -> bool:
-        """Seal a tail that survives only on copied disks, with the records they have; return whether that worked."""
+        """Seal a record-append chunk that survives only on clones of its servers' disks; return whether that worked.
+
+        Records that were appended after the disks were cloned are not included.
+        """
         try:
             await self._fence_and_publish(tail, takes_copies=True)
         except errors.NotEnoughServers:
@@ -502,14 +515,17 @@ class TailCoordinator:
         log.info("tail_sealed", path=tail.path, handle=tail.handle, length=plan.length, servers=len(alike))
 
     def _written_ms(self, tail: TailRecord, length: int) -> int:
-        """Return when a tail was first reported with its final length, or 0 if it has grown since the last report."""
+        """Return when an unsealed chunk was first reported with its final length.
+
+        Return 0 if it has grown since the last report.
+        """
         reported, changed_s = self._seen.get(tail.handle, (0, 0.0))
         if reported != length or not length or self._state.level < LEVEL_INODES:
             return 0
         return self._leadership.now_ms() - round(1000 * (self._clock.monotonic() - changed_s))
 
     async def _check_copies(self, tail: TailRecord, copies: Sequence[ServerId]) -> None:
-        """Raise `NotEnoughServers` if another server of the chain may have records that the copied disks lack."""
+        """Raise `NotEnoughServers` if another server may have records that those with cloned disks (`copies`) lack."""
         others = [server_id for server_id in tail.servers if server_id not in copies]
         unsure = [why for why in await asyncio.gather(*(self._why_may_have_tail(tail, one) for one in others)) if why]
         if unsure:
@@ -520,7 +536,10 @@ class TailCoordinator:
             )
 
     async def _found_elsewhere(self, tail: TailRecord, fence: m.FenceTail) -> list[tuple[ServerId, m.FenceTailReply]]:
-        """Search outside the chain for the sealed replicas of an imported tail, which may have moved since export."""
+        """Search other servers for sealed replicas of a chunk that was still open when the metadata was exported.
+
+        The chunk may have been sealed and moved since the export.
+        """
         now_s = self._clock.monotonic()
         if not self._may_search(tail, now_s):
             return []
@@ -530,7 +549,7 @@ class TailCoordinator:
         return [(server_id, answer) for server_id, answer in found if answer.published_length >= 0]
 
     def _may_search(self, tail: TailRecord, now_s: float) -> bool:
-        """Return whether this tail came from an import, and its replicas have not been searched for recently."""
+        """Return whether this unsealed chunk came from imported metadata and was not searched for recently."""
         searched_s = self._searched.get(tail.handle, now_s - SEARCH_EVERY_S)
         return self._is_imported(tail) and now_s - searched_s >= SEARCH_EVERY_S
 
@@ -567,7 +586,7 @@ class TailCoordinator:
                 answer = await self.ask(server.address, message, reply, timeout_s)
                 if answer.server_id != server_id:
                     raise errors.ChunkNotFound(
-                        f"a different server answers at that address: {id_text(answer.server_id)}"
+                        f"a different chunk server (ID {id_text(answer.server_id)}) now uses this server's address"
                     )
                 return answer
             except errors.DfsError as error:
@@ -597,12 +616,15 @@ class TailCoordinator:
 
 
 def is_tail_open(reply: m.Message) -> bool:
-    """Return whether the state rejected a mutation because of an open tail."""
+    """Return whether the state machine rejected a mutation because a record-append chunk must be sealed first."""
     return isinstance(reply, m.ErrorReply) and reply.code == errors.TailOpen.code
 
 
 class TailTask:
-    """Seals tails that are idle or have lost a server, and recovers replicas from servers that missed a seal."""
+    """Seals record-append chunks that are idle or have lost a server.
+
+    It also recovers replicas from servers that were unreachable while a chunk was sealed.
+    """
 
     name = "tails"
     interval_s = 1.0
@@ -629,7 +651,7 @@ class TailTask:
             await self._leadership.propose_or_raise(ForgetAppenders(APPENDER_IDLE_MS, FORGET_BATCH))
 
     def _chosen(self) -> list[tuple[TailRecord, str]]:
-        """Return the tails to seal in this run: untried ones first, then the least recently tried."""
+        """Return the record-append chunks to seal in this run: untried ones first, then the least recently tried."""
         due = self._tails.due()
         waiting = {tail.handle for tail, _ in due}
         self._tried = {handle: None for handle in self._tried if handle in waiting}

@@ -95,7 +95,7 @@ class LivenessTask:
 
 
 class OptionsTask:
-    """Updates the replicated options from the leader's configuration, and advances the state clock when idle."""
+    """Proposes the leader's configured options to the replicated state, and advances that state's clock when idle."""
 
     name = "options"
     interval_s = 2.0
@@ -158,7 +158,7 @@ class SessionsTask:
 
 
 class LocksTask:
-    """Releases the locks of clients that stopped renewing them, and advances the lease of the unlinked list."""
+    """Releases the locks of clients that stopped renewing them, and ages the lease on deleted but open files."""
 
     name = "locks"
     interval_s = 10.0
@@ -176,7 +176,7 @@ class LocksTask:
 
 
 class GarbageTask:
-    """Queues delete orders on live servers for unreferenced chunks whose grace period has ended."""
+    """Queues the deletion, on live servers, of unreferenced chunks whose grace period has ended."""
 
     name = "garbage"
 

@@ -68,7 +68,7 @@ class UpgradeCoordinator:
     async def finish(self, message: FinishUpgrade, context: RequestContext) -> Message:
         """Raise the feature level if all nodes support it, and reply with the nodes that block the upgrade.
 
-        Once the level is raised, these are the masters that have not persisted it. The request is idempotent.
+        Once the level is raised, the reply lists the masters that have not persisted it yet. The request is idempotent.
         """
         await self._leadership.barrier(context.deadline)
         missing = [] if self._state.level >= LEVEL else self.missing()
@@ -111,7 +111,7 @@ class NewClusterTask:
 
     @property
     def interval_s(self) -> float:
-        """Short in a new cluster, to finish before the first file; long afterwards, when there is nothing to do."""
+        """The task's interval: short in a new cluster, to raise the feature level before the first file; then long."""
         return 0.2 if self._state.is_untouched and self._state.level < LEVEL else 60.0
 
     async def run_once(self) -> None:

@@ -1,8 +1,8 @@
-"""Reclaim the space of puts that will never commit because the client aborted, crashed or was partitioned.
+"""Reclaim the space of uploads that will never commit because the client aborted, crashed or was partitioned.
 
-A writer expires only after a leader has been listening for the whole timeout; a new or paused leader restarts the
-count. Wall-clock time is not used: a chunk is old enough if the state clock passed its allocation time at least
-`KEEP_WITHIN_S` ago.
+An upload (a *writer*) expires after `KEEP_WITHIN_S` without a keepalive, but only once the leader has been running for
+that long; a new or paused leader restarts the count. Wall-clock time is not used: a chunk is old enough to expire if
+the replicated state's clock passed its allocation time at least `KEEP_WITHIN_S` ago.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class OpenWrites:
         return m.Done()
 
     def active_writers(self, now_s: float) -> tuple[int, ...]:
-        """Return the writers with a recent keepalive, and forget the others."""
+        """Return the IDs of the uploads with a recent keepalive, and forget the others."""
         self._last_keepalive_s = {
             writer: at_s for writer, at_s in self._last_keepalive_s.items() if now_s - at_s <= KEEP_WITHIN_S
         }
@@ -74,7 +74,7 @@ class OpenWrites:
 
 
 class WritersTask:
-    """Expires writers that stopped sending keepalives, and has their uncommitted chunks deleted."""
+    """Expires uploads whose client stopped sending keepalives, and has their uncommitted chunks deleted."""
 
     name = "writers"
     interval_s = 5.0
@@ -103,7 +103,11 @@ class WritersTask:
             await self._leadership.propose_or_raise(GiveUpWrites(()))  # any command advances the state clock
 
     def _horizon_ms(self, now_s: float) -> int:
-        """Return the state clock as of `KEEP_WITHIN_S` ago, or 0 if this leader has not been listening that long."""
+        """Return the allocation time before which the chunks of uploads without keepalives expire.
+
+        This is the replicated state's clock as of `KEEP_WITHIN_S` ago, or 0 if this master has not been leading without
+        a pause for that long.
+        """
         samples, term = self._samples, self._leadership.status().term
         if term != self._term or (samples and now_s - samples[-1][0] > PAUSE_DETECTION_RUNS * self.interval_s):
             samples.clear()

@@ -57,7 +57,7 @@ def spread_of(servers: Iterable[Filled]) -> float:
 
 
 def plan_balance(servers: Iterable[Filled], threshold: float) -> list[Flow]:
-    """Return flows, largest first, after which no two servers differ in utilization by more than `threshold`.
+    """Plan transfers, largest first, after which no two servers differ in utilization by more than `threshold`.
 
     Each step moves data from the fullest server to the emptiest, so no server receives data that it must pass on.
     """
@@ -88,8 +88,8 @@ def plan_balance(servers: Iterable[Filled], threshold: float) -> list[Flow]:
 class MoveBudget:
     """Tracks how many bytes may still be moved between each pair of servers in one balancing run.
 
-    Chunks move whole, so one may exceed the remainder of its flow, but only if the source stays at least as full as the
-    target. Otherwise large chunks would move back and forth forever.
+    Chunks move whole, so a chunk may exceed the bytes left for its pair of servers, but only if the source stays at
+    least as full as the target. Otherwise large chunks would move back and forth forever.
     """
 
     def __init__(self, servers: Iterable[Filled], flows: Iterable[Flow]) -> None:

@@ -1,7 +1,7 @@
-"""Garbage collection: per-server delete orders, their planning, and the tracking of uncommitted chunks.
+"""Garbage collection: plan and queue replica deletions for each chunk server, and track uncommitted chunks.
 
-An order is pending until the server confirms it in `Heartbeat.removed`, and is resent after a delay. This is soft state
-for one leadership term. The module is pure; the current time is an argument.
+A delete request (an *order*) is pending until the server confirms it in `Heartbeat.removed`, and is resent after a
+delay. The leader keeps this in memory for one term only. The module is pure; the current time is an argument.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class _Order:
 
 
 class DeleteOrders:
-    """The queue of pending delete orders for one chunk server."""
+    """The replica deletions that the leader has queued for one chunk server, until the server confirms them."""
 
     def __init__(self) -> None:
         self._orders: dict[ChunkHandle, _Order] = {}
@@ -37,11 +37,11 @@ class DeleteOrders:
         return len(self._orders)
 
     def __contains__(self, handle: ChunkHandle) -> bool:
-        """Return whether an order is pending. It may not be due yet; a later `add` can only make it due earlier."""
+        """Return whether this replica's deletion is queued. It may not be due yet; `add` can only make it earlier."""
         return handle in self._orders
 
     def was_sent(self, handle: ChunkHandle) -> bool:
-        """Return whether a delete order for this chunk was sent and is not yet confirmed."""
+        """Return whether the server was told to delete this chunk and has not confirmed it yet."""
         order = self._orders.get(handle)
         return order is not None and order.is_sent
 
@@ -50,7 +50,7 @@ class DeleteOrders:
         return ORDERS_WAITING_MAX - len(self._orders)
 
     def add(self, replica: ReplicaReport, not_before_s: float) -> None:
-        """Queue an order. If the queue is full, drop it; the next report or task run adds it again."""
+        """Queue a replica deletion. If the queue is full, skip it; a later chunk report or garbage scan retries."""
         order = self._orders.get(replica.handle)
         if order is None and self.room > 0:
             self._orders[replica.handle] = _Order(replica, not_before_s)
@@ -64,9 +64,9 @@ class DeleteOrders:
     def take_due(
         self, now_s: float, limit: int, is_still_wanted: Callable[[ReplicaReport], bool | None]
     ) -> tuple[ChunkHandle, ...]:
-        """Return at most `limit` orders to send now.
+        """Return at most `limit` chunks that the server should be told to delete now.
 
-        An order is dropped if `is_still_wanted` returns False, and postponed if it returns None.
+        A deletion is cancelled if `is_still_wanted` returns False, and postponed if it returns None.
         """
         due = list(islice((order for order in self._orders.values() if order.not_before_s <= now_s), limit))
         sent = []
@@ -84,7 +84,7 @@ class DeleteOrders:
 
 @dataclass(frozen=True, slots=True)
 class GarbagePlan:
-    """The delete orders to queue per server, and the index at which the next run resumes (0 for the oldest entry)."""
+    """The chunks to delete per server, and the position in the garbage list at which the next scan resumes."""
 
     orders: Mapping[ServerId, list[ChunkHandle]]
     resume_at: int
@@ -145,7 +145,7 @@ class Unclaimed:
             self._found[handle] = length, (*servers, server_id)
 
     def watch(self, handle: ChunkHandle) -> None:
-        """Track a chunk even if no server has reported it."""
+        """Track a chunk's replicas even if no server has reported one, so that a missing replica is noticed."""
         if len(self._found) < UNCLAIMED_MAX // 2:
             self._found.setdefault(handle, (0, ()))
 
@@ -176,6 +176,6 @@ class Unclaimed:
             yield piece
 
     def space(self, is_claimed: Callable[[ChunkHandle], bool]) -> tuple[int, int]:
-        """Return the number of chunks and the total size of their replicas, excluding chunks committed since."""
+        """Return the number of uncommitted chunks that servers hold, and the total size of their replicas."""
         rest = [found for handle, found in self._found.items() if found[1] and not is_claimed(handle)]
         return len(rest), sum(length * len(servers) for length, servers in rest)

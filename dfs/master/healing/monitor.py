@@ -1,7 +1,8 @@
-"""The leader's latest survey of replication health, and the backlog of chunks that need work.
+"""The leader's summary of replication health, and the backlog of chunks to copy, move or remove a replica of.
 
-Per-replica-set counts show how many chunks need each kind of work. The chunk map is scanned only if the counts exceed
-what the backlog holds, so checking a healthy cluster costs one step per replica set and nothing per chunk.
+The chunk map counts the chunks of each replica set (same servers, same replication factor), which shows how many need
+each kind of work. The map itself is scanned only if those counts exceed what the backlog holds, so checking a healthy
+cluster costs one step per replica set and nothing per chunk.
 """
 
 from __future__ import annotations
@@ -57,14 +58,14 @@ class ReplicationMonitor:
         return make_server_set(self._state.servers(), self._view, now_s, wall_ms, repair_after_s, *report_state)
 
     def threshold(self) -> float | None:
-        """Return the tolerated difference in utilization, or None if balancing is off."""
+        """Return the tolerated difference in disk utilization between servers, or None if balancing is off."""
         mode, threshold_ppm = self._state.balance
         if mode == BALANCE_ASKED:
             return threshold_ppm / 1_000_000
         return THRESHOLD_DEFAULT if self.config.balance and mode != BALANCE_STOPPED else None
 
     def fills(self, server_set: ServerSet | None = None) -> list[Filled]:
-        """Return the usage of each server that takes part in balancing, as if all outstanding orders had finished."""
+        """Return the disk usage of each server that takes part in balancing, as if pending replica moves were done."""
         if self.survey is None:
             return []
         shifted: Counter[ServerId | None] = Counter()
@@ -83,7 +84,10 @@ class ReplicationMonitor:
         return fills
 
     async def refresh(self, in_progress: Collection[ChunkHandle] = ()) -> Survey:
-        """Survey all replica sets; scan the map if chunks are in neither the backlog nor `in_progress`."""
+        """Recompute and return the replication health of the cluster, and refill the backlog of chunks to heal.
+
+        The chunk map is scanned only if some chunks that need work are in neither the backlog nor `in_progress`.
+        """
         if self.survey is not None and self.clock.monotonic() < self._not_before_s:
             return self.survey
         survey = Survey(self.server_set(), self.flows)
@@ -110,7 +114,7 @@ class ReplicationMonitor:
         return any(self._known(bucket) + in_flight[bucket] < survey.counts[bucket] for bucket in short)
 
     def _left(self, bucket: Bucket) -> int:
-        """Return the backlog size. For repairs, exclude chunks for which no target server was found."""
+        """Return the number of chunks queued in `bucket`. For re-replication, count only those not tried yet."""
         return self._untried[bucket] if bucket.work is Work.COPY else self._known(bucket)
 
     def _known(self, bucket: Bucket) -> int:
@@ -140,10 +144,11 @@ class ReplicationMonitor:
         log.debug("chunk_map_walked", waiting=sum(map(len, backlog.values())), busy_s=round(busy_s, 3))
 
     def _pieces(self) -> Iterator[tuple[int, list[ChunkHandle]]]:
-        """Yield (batch at which to resume, handles), first for the current backlog and then for the chunk map.
+        """Yield batches of chunk handles to examine: first the current backlog, then the chunk map.
 
-        The batch in which a scan ends may hold more chunks than were kept, so the next scan repeats it. The current
-        backlog may fill only half of a bucket, so that chunks without a target cannot starve the others.
+        Each batch comes with the shard of the map at which the next scan starts if this scan ends there. That shard is
+        read again, because not all of its chunks may have fit in the backlog. Chunks from the current backlog may fill
+        only half of each work queue, so that those without a target server cannot starve the others.
         """
         known = [
             handle for bucket, handles in self._backlog.items() for handle in islice(handles, _kept_max(bucket) // 2)
@@ -153,11 +158,11 @@ class ReplicationMonitor:
         yield from enumerate(self._state.chunks.handles(self._next_piece), self._next_piece)
 
     def waiting(self, *works: Work) -> list[Bucket]:
-        """Return the non-empty buckets for these kinds of work, by priority."""
+        """Return the keys of the non-empty chunk queues for these kinds of healing work, highest priority first."""
         return sorted(bucket for bucket, handles in self._backlog.items() if handles and bucket.work in works)
 
     def take(self, bucket: Bucket, limit: int) -> list[ChunkHandle]:
-        """Remove and return the oldest chunks of a bucket. Use `requeue` for those that must keep waiting."""
+        """Dequeue up to `limit` chunks that await healing, oldest first. Use `requeue` for those that must wait."""
         handles = self._backlog.get(bucket, {})  # a scan or leadership change may have dropped the bucket
         taken = list(islice(handles, limit))
         for handle in taken:
@@ -166,7 +171,7 @@ class ReplicationMonitor:
         return taken
 
     def requeue(self, bucket: Bucket, handles: Iterable[ChunkHandle]) -> None:
-        """Requeue chunks at the end of the bucket, so that other chunks are tried first."""
+        """Put chunks back at the end of their healing queue, so that other chunks are tried first."""
         self._backlog.setdefault(bucket, {}).update(dict.fromkeys(handles))
 
 

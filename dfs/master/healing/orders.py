@@ -1,7 +1,8 @@
-"""The leader's outstanding healing work: copy orders, surplus replicas awaiting deletion, and throughput.
+"""The leader's outstanding healing work: replica copies, surplus replicas awaiting deletion, and copy throughput.
 
-This is soft state for one leadership term: a new leader plans again from the chunk map. The module is pure; the current
-time is an argument.
+A *copy order* is a request, sent in a heartbeat reply, that a chunk server fetch a replica from another server. The
+leader keeps all of this in memory for one term only: a new leader plans again from the chunk map. The module is pure;
+the current time is an argument.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class Healing:
         ] = {}  # moved chunk -> the source server, whose replica is trimmed
 
     def forget_server(self, server_id: ServerId) -> None:
-        """Drop the orders of a restarted or removed server. A restarted server has lost them and will report again."""
+        """Drop the pending copies and surplus deletions of a chunk server that restarted or was removed.
+
+        A restarted server has lost these requests and will report its replicas again.
+        """
         self.copies.drop_target(server_id)
         self.trims.drop_server(server_id)
 
@@ -56,10 +60,10 @@ class Healing:
 
 @dataclass(slots=True)
 class CopyOrder:
-    """An outstanding copy order.
+    """An outstanding request that a chunk server (the target) copy a replica from another server.
 
-    `seen_s` is when the target last listed the order in a heartbeat, or when the order was created. `is_escalated`
-    means that the order became urgent later; a heartbeat that lists it does not confirm that the target knows this.
+    `seen_s` is when the target last listed the request in a heartbeat, or when the request was created. `is_escalated`
+    means that the copy became urgent later; a heartbeat that lists it does not confirm that the target knows this.
     """
 
     plan: CopyPlan
@@ -71,7 +75,7 @@ class CopyOrder:
 
 @dataclass(slots=True)
 class FailureHistory:
-    """The failure history and backoff of one chunk. It is cleared when a copy succeeds."""
+    """The failed attempts to copy one chunk, and its retry backoff. Cleared when a copy succeeds."""
 
     count: int = 0
     until_s: float = 0.0
@@ -80,9 +84,10 @@ class FailureHistory:
 
 
 class CopyOrders:
-    """The outstanding copy orders, at most one per chunk.
+    """The outstanding requests to chunk servers to copy a replica, at most one per chunk.
 
-    An order ends when its target reports the replica or a failure, dies, restarts, or stops listing the order.
+    A request ends when its target server reports the new replica or a failure, dies, restarts, or stops listing the
+    request in its heartbeats.
     """
 
     def __init__(self) -> None:
@@ -100,14 +105,14 @@ class CopyOrders:
         return iter(self._by_handle.values())
 
     def is_for(self, server_id: ServerId, handle: ChunkHandle) -> bool:
-        """Return whether this server has an order to copy this chunk."""
+        """Return whether this server has an outstanding request to fetch a replica of this chunk."""
         return handle in self._orders.get(server_id, ())
 
     def of(self, server_id: ServerId) -> Collection[CopyOrder]:
         return self._orders.get(server_id, {}).values()
 
     def load(self) -> CopyLoad:
-        """Return the load that these orders put on each server."""
+        """Return the load that the outstanding replica copies put on each server."""
         load = CopyLoad()
         for order in self:
             load.add(order.plan.target, order.plan.sources[0], order.plan.chunk.length)
@@ -127,7 +132,10 @@ class CopyOrders:
         self._by_handle[plan.handle] = order
 
     def take_due(self, server_id: ServerId) -> list[CopyOrder]:
-        """Return the orders to send now, urgent ones first: new, unacknowledged and newly urgent orders."""
+        """Return the copy requests to send to a server now: new, unacknowledged or newly urgent.
+
+        Urgent requests come first.
+        """
         due = [
             order
             for order in self.of(server_id)
@@ -146,14 +154,14 @@ class CopyOrders:
                 order.beats_unseen += 1
 
     def finish(self, server_id: ServerId, handles: Iterable[ChunkHandle]) -> list[CopyOrder]:
-        """Complete and return the orders for the replicas that a server has added."""
+        """Remove and return the copy requests that a server has completed by adding these replicas."""
         done = [order for handle in handles if (order := self._pop(server_id, handle)) is not None]
         for order in done:
             self._failure_histories.pop(order.plan.handle, None)
         return done
 
     def fail(self, server_id: ServerId, failures: Iterable[CopyFailure], now_s: float) -> list[CopyOrder]:
-        """Remove the orders that a server could not execute; return those that failed rather than were preempted."""
+        """Remove the copy requests that a server did not carry out; return the failed ones, not the preempted."""
         failed = []
         for failure in failures:
             order = self._pop(server_id, failure.handle)
@@ -168,23 +176,23 @@ class CopyOrders:
         return failed
 
     def escalate(self, order: CopyOrder) -> None:
-        """Mark an order as urgent. It is resent in every reply until it ends, because replies can be lost."""
+        """Mark a replica copy as urgent. Heartbeat replies can be lost, so each repeats it until it ends."""
         order.plan = replace(order.plan, is_urgent=True)
         order.is_escalated = True
 
     def drop_target(self, server_id: ServerId) -> int:
-        """Drop the orders of a server that died or restarted; return how many there were."""
+        """Drop the copy requests for a server that died or restarted; return how many there were."""
         orders = list(self._orders.get(server_id, {}))
         for handle in orders:
             self._pop(server_id, handle)
         return len(orders)
 
     def drop(self, order: CopyOrder) -> None:
-        """Drop an order that is no longer needed."""
+        """Drop a request to copy a replica that is no longer needed."""
         self._pop(order.plan.target, order.plan.handle)
 
     def drop_if_lost(self, order: CopyOrder, now_s: float, unseen_max_s: float = UNSEEN_MAX_S) -> bool:
-        """Drop an order as failed if its target has not listed it for too long; return whether it was dropped."""
+        """Fail a copy request that the server's heartbeats have not listed for too long; return whether it failed."""
         if now_s - order.seen_s <= unseen_max_s:
             return False
         if self._pop(order.plan.target, order.plan.handle) is None:
@@ -211,17 +219,17 @@ class CopyOrders:
         return failure_history
 
     def check_invariants(self) -> None:
-        """Assert that the two indexes of the orders agree. Used by tests."""
+        """Assert that the two indexes of the outstanding copy requests agree. Used by tests."""
         listed = {handle: order for orders in self._orders.values() for handle, order in orders.items()}
         assert listed == self._by_handle, "the per-server and per-chunk indexes disagree"
         assert all(self._orders.values()), "the per-server index has an empty entry"
 
 
 class SurplusReplicas:
-    """Surplus replicas that were removed from the chunk map (unlisted) and await deletion.
+    """Replicas of over-replicated chunks that were removed from the chunk map and await deletion.
 
-    They are unlisted immediately, so that no new reader is sent to them, and deleted after `garbage_grace`, so that
-    reads in progress can finish. They stay intact until then, and are listed again if the chunk needs them.
+    They leave the map immediately, so that no new reader is sent to them, and are deleted after `garbage_grace`, so
+    that reads in progress can finish. They stay intact until then, and return to the map if the chunk needs them.
     """
 
     def __init__(self) -> None:
@@ -237,7 +245,7 @@ class SurplusReplicas:
                 yield server_id, handle, due_s
 
     def due(self, now_s: float) -> Iterator[tuple[ServerId, ChunkHandle, float]]:
-        """Yield the entries that may be deleted now. All wait equally long, so these are each server's oldest."""
+        """Yield the surplus replicas whose grace period has ended. All wait equally long, so these are the oldest."""
         for server_id, handles in list(self._due_s.items()):
             for handle, due_s in list(takewhile(lambda item: item[1] <= now_s, handles.items())):
                 yield server_id, handle, due_s

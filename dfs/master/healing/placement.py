@@ -33,7 +33,7 @@ class Candidate:
         return max(self.room, size) / (1 + self.load)
 
     def without_promised(self) -> Candidate:
-        """Return a working copy with the promised bytes subtracted from `room`."""
+        """Return a copy whose free space (`room`) excludes the bytes of chunks allocated but not yet written."""
         return replace(self, room=self.room - self.promised, promised=0)
 
 
@@ -49,10 +49,11 @@ def replicas_needed(configured: int, replication: int, server_count: int) -> int
 def plan_chains(
     candidates: Sequence[Candidate], count: int, replication: int, size: int, rand: Callable[[], float]
 ) -> list[tuple[ServerId, ...]]:
-    """Return `count` chains for chunks of `size` bytes, each with `replication` servers or as many as are available.
+    """Choose the servers for `count` chunks of `size` bytes: `replication` servers each, or as many as are available.
 
-    `rand` returns random numbers in [0, 1). Servers without room for a chunk are skipped. Promised bytes only affect
-    preference, because most chunks end up smaller than `size`: if all space is promised, actual free space decides.
+    `rand` returns random numbers in [0, 1). Servers without room for a chunk are skipped. Space for chunks that are
+    allocated but not yet written only affects preference, because most chunks end up smaller than `size`: if all space
+    is allocated, actual free space decides.
     """
     slots = [candidate.without_promised() for candidate in candidates if candidate.room >= size]
     chains = []
@@ -103,7 +104,7 @@ def _weighted(slots: Sequence[Candidate], size: int, rand: Callable[[], float]) 
 
 
 def _in_chain_order(chosen: Sequence[Candidate], rand: Callable[[], float]) -> list[Candidate]:
-    """Order a chain with a random head and each rack's servers adjacent, so that data enters each rack only once."""
+    """Order a write pipeline: a random server first, and each rack's servers adjacent, so data enters a rack once."""
     rack_rank = {rack: rand() for rack in dict.fromkeys(slot.rack for slot in chosen)}
     ranked = sorted((rack_rank[slot.rack], rand(), index) for index, slot in enumerate(chosen))
     return [chosen[index] for _, _, index in ranked]

@@ -1,6 +1,6 @@
 """Choose the source and target of each copy for re-replication, rack spreading and balancing.
 
-This follows GFS (SOSP 2003, section 4.3), with two differences. Only one copy per chunk is ordered at a time, because
+This follows GFS (SOSP 2003, section 4.3), with two differences. Only one copy per chunk is scheduled at a time, because
 the chunk is less urgent once that copy finishes. The target enforces its own rate limit. The module is pure; randomness
 is an argument.
 """
@@ -28,7 +28,11 @@ LOW_PRIORITY_SIZE_MAX = 64 << 20  # limit on their bytes beyond GENTLE_COPIES_MI
 
 @dataclass(frozen=True, slots=True)
 class CopyCandidate:
-    """A chunk that needs a copy. `source` and `target` are set for moves; `avoid_*` lists servers that failed."""
+    """A chunk that needs a new replica.
+
+    `source` and `target` are set for a balancing move. `avoid_*` lists servers to avoid, such as those on which an
+    earlier attempt failed.
+    """
 
     handle: ChunkHandle
     chunk: ChunkView
@@ -108,7 +112,7 @@ def plan_repairs(
 
 
 def _is_needed(candidate: CopyCandidate, assessment: Assessment, server_set: ServerSet) -> bool:
-    """Return whether the candidate's work is still needed in the current state."""
+    """Return whether the chunk still needs the replica copy or move for which it was queued."""
     if candidate.work is Work.COPY:
         return assessment.missing_count > 0
     if assessment.missing_count or assessment.surplus or assessment.is_deferred:

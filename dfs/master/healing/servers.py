@@ -90,7 +90,10 @@ class Liveness(enum.Enum):
 
 @dataclass(slots=True)
 class ServerView:
-    """A chunk server's last reported status. `promised_*` covers allocated chunks that `free` does not reflect yet."""
+    """A chunk server's last reported status.
+
+    `promised_size` and `promised_count` cover chunks that were allocated on it but that `free` does not reflect yet.
+    """
 
     server_id: ServerId
     incarnation: bytes
@@ -137,7 +140,7 @@ class ClusterView:
         self._slow: frozenset[ServerId] = frozenset()
 
     def reset(self, now_s: float) -> None:
-        """Clear the view after a leadership change."""
+        """Forget all heartbeat information about the chunk servers after a leadership change."""
         self.began_s = now_s
         self.unclaimed.clear()
         self._servers.clear()
@@ -217,7 +220,7 @@ class ClusterView:
     # --- queries --------------------------------------------------------------------------------------
 
     def known(self, server_id: ServerId, incarnation: bytes) -> ServerView | None:
-        """Return the server's view if `incarnation` is its current incarnation, otherwise None."""
+        """Return a server's last reported status, or None if `incarnation` is not its currently registered process."""
         server = self._servers.get(server_id)
         return server if server is not None and server.incarnation == incarnation and not server.is_replaced else None
 
@@ -280,7 +283,7 @@ class ClusterView:
 
 
 class Availability(enum.Enum):
-    """How the replicas on a server count for reads and for the replication goal."""
+    """Whether a server's replicas can be read, and whether they count toward a chunk's replication factor."""
 
     PRESENT = "present"  # readable, and counts toward the goal
     LEAVING = "leaving"  # readable, but does not count because the server is draining
@@ -353,7 +356,11 @@ def make_server_set(
     confirmed: Collection[ServerId],
     unverified: Collection[ServerId] = (),
 ) -> ServerSet:
-    """Build a snapshot of all registered servers. `confirmed` and `unverified` come from `Reports`."""
+    """Return the current status of all registered servers, for planning repairs.
+
+    `confirmed` are the servers whose full chunk report this leader has processed. `unverified` are those whose replicas
+    may differ from the chunk map.
+    """
     replaced = replaced_servers(servers, view)
     members = []
     for server in servers:

@@ -1,7 +1,8 @@
-"""Decide what the chunks of each replica set need: a copy, a trim, rack spreading, a move, or nothing.
+"""Decide what chunks need: another replica, one replica fewer, a second rack, a balancing move, or nothing.
 
-The chunk map counts chunks per combination of servers and replication goal, so a survey takes one step per combination,
-whether it covers one chunk or a million. Individual chunks are looked up afterwards, and only if any need work.
+The chunk map counts chunks per replica set (same servers, same replication factor), so assessing the cluster takes one
+step per set, whether it has one chunk or a million. Individual chunks are looked up afterwards, and only if any need
+work.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ class Work(enum.IntEnum):
 
 
 class Bucket(NamedTuple):
-    """A group of chunks that need the same work with the same priority. Buckets that sort lower go first.
+    """The key of a queue of chunks that need the same healing work with the same priority. Lower keys go first.
 
-    For copies, `rank` is (live replicas, 0 if at risk else 1). `source` and `target` are set for moves.
+    For re-replication, `rank` is (live replicas, 0 if at risk else 1). `source` and `target` are the servers of a
+    balancing move.
     """
 
     work: Work
@@ -42,7 +44,10 @@ class Bucket(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Assessment:
-    """The replication health of chunks with the same servers and goal. `missing_count` is the copies needed."""
+    """The replication health of chunks that have the same servers and replication factor.
+
+    `missing_count` is the number of new replicas that each chunk needs now.
+    """
 
     live: tuple[ServerSnapshot, ...]  # readable replicas
     kept: tuple[ServerSnapshot, ...]  # the live replicas that count toward the goal
@@ -85,7 +90,10 @@ def assess(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Ass
 def choose_surplus_replica(
     assessment: Assessment, fills: Mapping[ServerId, float], wanted: ServerId | None
 ) -> ServerSnapshot | None:
-    """Choose the surplus replica to remove: prefer a rack with several, then `wanted`, then the fullest server."""
+    """Choose the replica to remove from an over-replicated chunk, or None if the chunk has no surplus.
+
+    Prefer a rack that has several replicas, then the server `wanted`, then the fullest server.
+    """
     if not assessment.surplus:
         return None
     confirmed = [member for member in assessment.kept if member.is_confirmed]
@@ -106,7 +114,10 @@ def may_move(
 
 @dataclass(slots=True)
 class Survey:
-    """Totals over all replica sets, each added by `take`. `flows` maps balancing sources to their targets."""
+    """Cluster-wide totals of replication health, accumulated by calling `take` for each replica set.
+
+    `flows` maps each server that balancing moves data from to the servers that receive it.
+    """
 
     server_set: ServerSet
     flows: Mapping[ServerId, Sequence[ServerId]] = field(default_factory=dict)
@@ -129,7 +140,7 @@ class Survey:
         return any(bucket.work is Work.COPY for bucket in self.counts)
 
     def take(self, row: ReplicaSet) -> None:
-        """Add the chunks of one combination of servers and goal."""
+        """Add to the totals a group of chunks that have the same servers and replication factor."""
         assessment = assess(row.servers, row.goal, self.server_set)
         self.chunk_count += row.count
         for server_id in row.servers:
@@ -146,7 +157,7 @@ class Survey:
             self.counts[bucket] += row.count
 
     def _bucket(self, row: ReplicaSet, assessment: Assessment) -> Bucket | None:
-        """Add the replica set to the totals; return the bucket for its chunks, or None if no work is possible."""
+        """Count a replica set's chunks by health; return the work queue for them, or None if nothing can be done."""
         if assessment.is_deferred:
             self.deferred_count += row.count
         if assessment.missing_count:

@@ -1,6 +1,6 @@
 """Background tasks for healing: re-replication, trimming surplus replicas, balancing, and removing replaced servers.
 
-The tasks call the pure planners and record orders, which chunk servers receive in heartbeat replies
+The tasks call the pure planners and queue copy and delete requests, which chunk servers receive in heartbeat replies
 (dfs.master.reports). `Removal` removes a server from the replicated state in idempotent steps.
 """
 
@@ -46,7 +46,7 @@ log = get_logger(__name__)
 
 
 class CopyScheduler:
-    """Turns the backlog of chunks into copy orders, within the servers' capacity."""
+    """Assigns the chunks that await a new replica to chunk servers, within each server's copy capacity."""
 
     def __init__(self, state: MasterState, monitor: ReplicationMonitor, rng: random.Random) -> None:
         self._state, self._monitor, self._rng = state, monitor, rng
@@ -54,7 +54,7 @@ class CopyScheduler:
         self.lock = asyncio.Lock()  # concurrent plans would not see each other's load
 
     async def order(self, *works: Work, budget: MoveBudget | None = None, seen_max: int = PLANNED_MAX) -> int:
-        """Order copies for chunks that need one of `works`, by priority; return the number of orders.
+        """Schedule replica copies for the kinds of healing work in `works`, by priority; return how many.
 
         At most `seen_max` chunks are examined.
         """
@@ -84,7 +84,7 @@ class CopyScheduler:
     def _candidates(
         self, handles: Iterable[ChunkHandle], bucket: Bucket, budget: MoveBudget | None, postponed: list[ChunkHandle]
     ) -> Iterator[CopyCandidate]:
-        """Yield the chunks that can be ordered now, and append those that must wait to `postponed`."""
+        """Yield the chunks whose copy can be scheduled now, and append those that must wait to `postponed`."""
         copies = self._healing.copies
         for handle in handles:
             chunk = self._state.chunk(handle)
@@ -123,7 +123,10 @@ class RepairTask:
         self._healing.plan_more = self.refill
 
     async def refill(self) -> None:
-        """Plan more copies for servers that are running out of orders; rescan immediately if no orders remain."""
+        """Schedule more re-replication for servers that are running out of work.
+
+        If no copies are queued or in progress, look for under-replicated chunks immediately.
+        """
         if self._lock.locked():
             return
         if self._monitor.waiting(Work.COPY):
@@ -140,7 +143,7 @@ class RepairTask:
             self._log_transition(survey)
 
     async def _sweep(self) -> None:
-        """Drop orders that are lost, obsolete or for an unavailable target, and escalate those that became urgent."""
+        """Drop copy requests that are lost, obsolete or for an unavailable server, and mark those now urgent."""
         copies = self._healing.copies
         if not len(copies):
             return
@@ -170,7 +173,7 @@ class RepairTask:
 
 
 class SurplusTask:
-    """Unlists replicas above the replication goal, and deletes them once no client can still be reading them."""
+    """Removes excess replicas from the chunk map, and deletes them once no client can still be reading them."""
 
     name = "surplus"
 
@@ -214,7 +217,7 @@ class SurplusTask:
             log.info("surplus_unlisted", server=server_set[server_id].name, count=len(handles))
 
     async def _settle(self) -> None:
-        """Relist surplus replicas that are needed again, and queue delete orders for those that are due."""
+        """Return surplus replicas to the chunk map if they are needed again, or delete them after the grace period."""
         now_s, trims = self._clock.monotonic(), self._healing.trims
         if not len(trims):
             return
@@ -250,7 +253,10 @@ class SurplusTask:
             log.info("surplus_listed_again", server_id=server_id, count=len(changes))
 
     def _keep(self, server_id: ServerId, handle: ChunkHandle, chunk: ChunkView, assessment: Assessment) -> None:
-        """Cancel a sent delete order with a copy order, which makes the server keep the replica or fetch it again."""
+        """Undo a replica deletion that was already sent, by asking the same server to copy the chunk.
+
+        The server then keeps its replica or fetches it again.
+        """
         if len(assessment.kept) < chunk.goal and handle not in self._healing.copies:
             sources = tuple(member.server_id for member in assessment.live) or (server_id,)
             plan = CopyPlan(handle, chunk, Work.COPY, server_id, sources, is_urgent=True)
@@ -301,7 +307,7 @@ class BalanceTask:
         return bool(self._healing.move_sources) or any(order.plan.work is Work.MOVE for order in self._healing.copies)
 
     def _prune_move_sources(self, server_set: ServerSet) -> None:
-        """Drop the records of moved chunks that no longer have a surplus replica on the source."""
+        """Stop tracking balancing moves whose source server no longer has a surplus replica to remove."""
         for handle, server_id in list(self._healing.move_sources.items()):
             chunk = self._state.chunk(handle)
             is_open = chunk and server_id in chunk.servers and assess(chunk.servers, chunk.goal, server_set).surplus
@@ -349,7 +355,7 @@ class Removal:
         return sum(row.count for row in self._state.chunks.sets_on(server_id) if len(row.servers) == 1)
 
     async def forget(self, server_id: ServerId, *, is_forced: bool) -> tuple[int, int]:
-        """Remove a server; return the number of replicas dropped from the map, and of chunks and tails lost.
+        """Remove a chunk server; return (replicas dropped from the chunk map, sealed and unsealed chunks lost).
 
         Raise `Conflict` if it holds the only replica of a chunk, unless `is_forced`, or if it returns during removal.
         """
@@ -357,8 +363,8 @@ class Removal:
             lost = self.sole_replica_count(server_id)
             if lost and not is_forced:
                 raise Conflict(
-                    f"{lost} chunks have their only registered replica on it; restart it, or wait for repair. To "
-                    "discard these chunks and lose the files that use them, force the removal"
+                    f"{lost} chunks have their only registered replica on this server; restart it, or wait for repair. "
+                    "To discard these chunks and lose the files that use them, force the removal"
                 )
             count = 0
             for _ in range(REMOVAL_ROUNDS_MAX):
@@ -387,14 +393,17 @@ class Removal:
         return len(found)
 
     def _is_last(self, handle: ChunkHandle) -> bool:
-        """Return whether only one replica is left. It stays in the map, so the final `ForgetServer` command fails."""
+        """Return whether a chunk has only one replica left.
+
+        Unless the removal of its server is forced, that replica stays in the chunk map and makes the removal fail.
+        """
         chunk = self._state.chunk(handle)
         return chunk is not None and len(chunk.servers) == 1 and not chunk.is_inline
 
     async def _leave_chains(self, server_id: ServerId) -> int:
-        """Remove the server from open tails that no live server can seal; return how many tails are lost.
+        """Drop the server from unsealed record-append chunks that have no other live server; return how many are lost.
 
-        The leader seals the other tails shortly; until then, the server cannot be removed.
+        The leader seals the server's other unsealed chunks shortly; until then, the server cannot be removed.
         """
         stuck = []
         for tail in self._state.tails.all():
