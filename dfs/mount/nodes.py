@@ -93,7 +93,6 @@ class Node:
         "is_uncached",
         "kernel_version",
         "kind",
-        "last_status",
         "listed_s",
         "listing",
         "lookup_name",
@@ -139,7 +138,6 @@ class Node:
         self.is_uncached = False  # the kernel requests its attributes on each use, and gets no invalidations
         # Regular files
         self.is_open = False
-        self.last_status: FileStatus | None = None  # at the last close; sufficient to open it for appending
         self.committed_version = NO_VERSION  # of the last local commit
         self.kernel_version = NO_VERSION  # of the attributes that the kernel has
         self.cached_version = NO_VERSION  # of the kernel's page cache
@@ -508,7 +506,7 @@ class Nodes:
 
     def _outdate(self, node: Node) -> None:
         """Discard the cached status of a node after a local change whose reply had none."""
-        node.changed_s, node.has_attributes, node.last_status = time.monotonic(), False, None
+        node.changed_s, node.has_attributes = time.monotonic(), False
         self._cached.pop(node.id, None)
         self._mark_changed(node.inode)
 
@@ -622,8 +620,6 @@ class Nodes:
         """Record since when the change feed has had no gap (`inf` while it is down); return all nodes."""
         with self._lock:
             self._tracked_s = since_s
-            for node in self._nodes.values():
-                node.last_status = None
             return list(self._nodes.values())
 
     def changed_remotely(self, inode: int) -> list[Node]:
@@ -643,7 +639,7 @@ class Nodes:
     def _drop_cached(self, node: Node) -> None:
         node.remote_change_s, node.no_xattrs_s, node.has_attributes = time.monotonic(), 0.0, False
         node.changes += 1
-        node.listing = node.last_status = None
+        node.listing = None
         self._cached.pop(node.id, None)
 
     def add_absent(self, directory: Node, name: str, asked_s: float) -> bool:

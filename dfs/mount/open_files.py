@@ -265,8 +265,6 @@ class OpenFiles:
         if flags & os.O_TRUNC and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
             layout = self._layout(node)
             known = None if layout is None else layout.status
-        elif is_write_only and flags & os.O_APPEND and self._nodes.is_tracked(time.monotonic()):
-            known = known or node.last_status  # needs no current size, and the feed reports a changed name
         content, status, version = self._get(node, known, is_read=not is_write_only)
         try:
             if is_checked:
@@ -396,7 +394,6 @@ class OpenFiles:
                 if not content.is_dirty or not may_commit:
                     content.user_count = 0
                     node.cached_version = content.cached_version
-                    node.last_status = content.status if node.has_attributes else None
                     node.is_open = node.is_uncached = False
                     del self._contents[node]
                     break

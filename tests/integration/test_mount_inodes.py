@@ -174,6 +174,14 @@ def test_an_open_through_a_stale_name_is_retried(here: Machine, other: DfsClient
     assert read(here, here.open(resolve(here, "f"), os.O_RDONLY)) == b"new"
 
 
+def test_a_log_that_was_deleted_elsewhere_is_not_reopened_for_appending(here: Machine, other: DfsClient) -> None:
+    other.put(b"old", "/log")
+    node, flags = resolve(here, "log"), os.O_WRONLY | os.O_APPEND
+    here.close(here.open(node, flags))
+    other.delete("/log", skip_trash=True)
+    assert errno_of(here, k.Open(flags), node) == errno.ESTALE, "the kernel must look the name up, and create it"
+
+
 def test_the_retry_of_an_open_succeeds_although_the_name_was_replaced_again(here: Machine, other: DfsClient) -> None:
     other.put(b"first", "/f")
     node = resolve(here, "f")
