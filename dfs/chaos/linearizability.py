@@ -45,10 +45,10 @@ class Model:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a check. On failure, `story` shows the longest valid prefix and the call that cannot follow it."""
+    """The result of a check. On failure, `explanation` shows the longest valid prefix and the call that is stuck."""
 
     is_linearizable: bool
-    story: str = ""
+    explanation: str = ""
 
 
 class _Event:
@@ -102,7 +102,7 @@ def check(history: Sequence[Call], model: Model) -> Verdict:
             if stuck is None or len(order) > longest:
                 stuck, longest, ends = event.call, len(order), [chosen.call for chosen, _ in order[-EXPLAINED_CALLS:]]
             if not order:
-                return Verdict(False, _story(stuck, longest, ends))
+                return Verdict(False, _explain(stuck, longest, ends))
             event, state = order.pop()
             done ^= tokens[event.number]
             event.relink()
@@ -140,6 +140,6 @@ def _linked(history: Sequence[Call]) -> _Event:
     return head
 
 
-def _story(stuck: Call, longest: int, ends: list[Call]) -> str:
+def _explain(stuck: Call, longest: int, ends: list[Call]) -> str:
     tail = "".join(f"\n    {call}" for call in ends)
     return f"cannot linearize {stuck}\n  the longest valid order ({count_text(longest, 'call')}) ends with:{tail}"

@@ -14,7 +14,7 @@ import msgspec
 from dfs.chaos.linearizability import UNKNOWN
 from dfs.chaos.records import TimedCall
 from dfs.chaos.timeline import Chart, Timeline, build_timeline
-from dfs.chaos.verdict import ExecutedFault, Outcome, Story, Verdict, quantile
+from dfs.chaos.verdict import ExecutedFault, Outcome, RunLog, Verdict, quantile
 from dfs.errors import ConfigError, NotFound
 from dfs.formatting import count_text
 
@@ -52,13 +52,13 @@ class Report(msgspec.Struct, frozen=True):
 _DECODER: msgspec.json.Decoder[Report] = msgspec.json.Decoder(Report)
 
 
-def assemble(about: About, verdict: Verdict, story: Story, calls: Sequence[TimedCall]) -> Report:
-    outcome, duration_s = verdict.outcome.name.lower(), story.ended_s - story.began_s
-    timeline = build_timeline(calls, story, verdict.gaps)
-    return Report(about, outcome, duration_s, verdict, list(story.moments), list(story.skipped), timeline)
+def assemble(about: About, verdict: Verdict, run_log: RunLog, calls: Sequence[TimedCall]) -> Report:
+    outcome, duration_s = verdict.outcome.name.lower(), run_log.ended_s - run_log.began_s
+    timeline = build_timeline(calls, run_log, verdict.gaps)
+    return Report(about, outcome, duration_s, verdict, list(run_log.moments), list(run_log.skipped), timeline)
 
 
-def write(directory: Path, report: Report, story: Story, calls: Sequence[TimedCall]) -> list[Path]:
+def write(directory: Path, report: Report, run_log: RunLog, calls: Sequence[TimedCall]) -> list[Path]:
     """Write the report files into `directory`, creating it if necessary, and return their paths."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -66,7 +66,7 @@ def write(directory: Path, report: Report, story: Story, calls: Sequence[TimedCa
         (directory / JSON).write_bytes(msgspec.json.format(msgspec.json.encode(report)) + b"\n")
         with (directory / HISTORY).open("wb") as file:
             for call in calls:
-                file.write(msgspec.json.encode(_row(call, story.began_s)) + b"\n")
+                file.write(msgspec.json.encode(_row(call, run_log.began_s)) + b"\n")
         return [directory / TEXT, directory / JSON, directory / HISTORY, *write_pictures(directory, report)]
     except OSError as error:
         raise ConfigError(f"cannot write the report to {directory}: {error.strerror or error}") from None

@@ -19,7 +19,7 @@ from dfs.chaos.guard import ClusterView, LeastReplicated, MasterView, ServerView
 from dfs.chaos.journal import Journal
 from dfs.chaos.nodes import Node
 from dfs.chaos.scenario import Fault, Target
-from dfs.chaos.verdict import ExecutedFault, Story
+from dfs.chaos.verdict import ExecutedFault, RunLog
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.fsck import classify_chunk
 from dfs.config import ClusterConfig
@@ -184,7 +184,7 @@ class ChaosRun:
         ]
         self._stop = threading.Event()
         self._stopped = ""
-        self.story = Story(time.monotonic())
+        self.run_log = RunLog(time.monotonic())
 
     def stop(self, reason: str) -> None:
         """Ask the run to stop at its next tick. Safe to call from a signal handler."""
@@ -200,27 +200,27 @@ class ChaosRun:
         """The nodes that have an active fault or are recovering from one."""
         return self._tracks[0].faulted | self._tracks[1].faulted
 
-    def perform(self, clients: Clients, monitor: Monitor) -> Story:
+    def perform(self, clients: Clients, monitor: Monitor) -> RunLog:
         """Inject and undo faults until the run ends or is stopped, then undo any active fault and await recovery."""
-        self.story = story = Story(time.monotonic())
+        self.run_log = run_log = RunLog(time.monotonic())
         try:
             while not self._is_over() and not self._stop.wait(TICK_S):
                 clients.select_stage(self._elapsed_s())
                 self._tick(clients, monitor)
         finally:
             self._undo()
-        story.stopped = self._stopped
+        run_log.stopped = self._stopped
         self._wait_recovered(monitor)
         clients.end()
-        story.ended_s = time.monotonic()
-        return story
+        run_log.ended_s = time.monotonic()
+        return run_log
 
     def _is_over(self) -> bool:
         is_busy = any(track.waiting or track.active for track in self._tracks)
         return self._elapsed_s() >= self._duration_s + (self._late_s if is_busy else 0.0)
 
     def _elapsed_s(self) -> float:
-        return time.monotonic() - self.story.began_s
+        return time.monotonic() - self.run_log.began_s
 
     # --- safety limits from dfs.chaos.guard; the test suite overrides them for its own clusters
 
@@ -266,7 +266,7 @@ class ChaosRun:
         excused = self.faulted - track.faulted
         if fault.kind.target not in (Target.SERVER, Target.EVERYTHING):
             excused |= {server.name for server in view.servers}
-        is_view_fresh = view.at_s - self.story.began_s > active.lifted_s
+        is_view_fresh = view.at_s - self.run_log.began_s > active.lifted_s
         if is_view_fresh and not self.health_problems(view, excused):
             self._record(track, active)
         elif now_s - active.lifted_s > self.recovery_s:
@@ -285,9 +285,9 @@ class ChaosRun:
         if reason:
             if now_s - max(fault.begin_s, track.whole_s) > SKIP_AFTER_S or not targets:
                 track.waiting.popleft()
-                self.story.skipped.append(f"{fault.kind}: {reason}")
+                self.run_log.skipped.append(f"{fault.kind}: {reason}")
                 self._say(now_s, f"skipped {fault.kind}: {reason}")
-        elif view.at_s - self.story.began_s >= track.whole_s:  # the view must be newer than the last recovery
+        elif view.at_s - self.run_log.began_s >= track.whole_s:  # the view must be newer than the last recovery
             track.waiting.popleft()
             self._inject(track, fault, targets)
 
@@ -325,7 +325,7 @@ class ChaosRun:
         now_s = self._elapsed_s()
         lifted_s = now_s if active.lifted_s is None else active.lifted_s
         kind = str(active.fault.kind)
-        self.story.moments.append(ExecutedFault(kind, active.targets, active.struck_s, lifted_s, now_s))
+        self.run_log.moments.append(ExecutedFault(kind, active.targets, active.struck_s, lifted_s, now_s))
         track.active, track.whole_s = None, now_s
 
     def _undo(self) -> None:
@@ -336,20 +336,22 @@ class ChaosRun:
                     self._lift(track.active)
                 except (DfsError, OSError) as error:
                     track.active.lifted_s = self._elapsed_s()
-                    self.story.left.append(f"{track.active}: {error}")
+                    self.run_log.left.append(f"{track.active}: {error}")
 
     def _wait_recovered(self, monitor: Monitor) -> None:
         """Wait for the cluster to recover, unless a fault could not be undone."""
-        deadline_s = time.monotonic() + (0.0 if self.story.left else self.recovery_s)
+        deadline_s = time.monotonic() + (0.0 if self.run_log.left else self.recovery_s)
         lifted_s = self._elapsed_s()
         while time.monotonic() < deadline_s and monitor.crash is None:
-            if monitor.view.at_s - self.story.began_s > lifted_s and not self.health_problems(monitor.view):
+            if monitor.view.at_s - self.run_log.began_s > lifted_s and not self.health_problems(monitor.view):
                 break
             time.sleep(TICK_S)
         else:
-            if not self.story.left:
+            if not self.run_log.left:
                 found = "; ".join(self.health_problems(monitor.view)[:3]) or "its status is unavailable"
-                self.story.left.append(f"the cluster is unhealthy {self.recovery_s:g} s after the last fault: {found}")
+                self.run_log.left.append(
+                    f"the cluster is unhealthy {self.recovery_s:g} s after the last fault: {found}"
+                )
         for track in self._tracks:
             if track.active is not None:
                 self._record(track, track.active)

@@ -36,7 +36,7 @@ from dfs.chaos.nodes import Commands, Node, command_nodes, local_nodes, process_
 from dfs.chaos.report import About, Report, assemble, write
 from dfs.chaos.run import ChaosRun, Monitor, candidates, find_least_replicated
 from dfs.chaos.scenario import DESTRUCTIVE, NON_DESTRUCTIVE, Action, Fault, FaultKind, plan_faults
-from dfs.chaos.verdict import Story, judge
+from dfs.chaos.verdict import RunLog, check_run
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ClusterConfig, load_config
@@ -291,9 +291,9 @@ def _break(
     say(f"starting clients in {root} on cluster {config.name!r}; Ctrl-C stops the run and undoes all faults")
     with Monitor(config) as monitor, Clients(make_client, root, planned.seed, options.duration_s, Load()) as clients:
         with handled(stop):
-            story = chaos.perform(clients, monitor)
+            run_log = chaos.perform(clients, monitor)
         say("verifying the final state")
-        return conclude(about, clients, story), (story, clients.history.timed)
+        return conclude(about, clients, run_log), (run_log, clients.history.timed)
 
 
 def _throw_away_config() -> ClusterConfig:
@@ -337,13 +337,13 @@ def _may_mount() -> bool:
         return True
 
 
-def conclude(about: About, clients: Clients, story: Story, excuses: Collection[str] = ()) -> Report:
-    """Read the final state, check the history, and build the report. For `excuses`, see `judge`."""
+def conclude(about: About, clients: Clients, run_log: RunLog, excuses: Collection[str] = ()) -> Report:
+    """Read the final state, check the history, and build the report. For `excuses`, see `check_run`."""
     if clients.crash is not None:
         raise clients.crash
     log, unusable = clients.final_read()
-    verdict = judge(clients.history, clients.acknowledged, log, unusable, story, clients.copies, excuses)
-    return assemble(about, verdict, story, clients.history.timed)
+    verdict = check_run(clients.history, clients.acknowledged, log, unusable, run_log, clients.copies, excuses)
+    return assemble(about, verdict, run_log, clients.history.timed)
 
 
 def _repeat_command(planned: Plan) -> str:

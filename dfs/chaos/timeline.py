@@ -12,7 +12,7 @@ from itertools import groupby
 from xml.sax.saxutils import escape, quoteattr
 
 from dfs.chaos.records import TimedCall
-from dfs.chaos.verdict import ExecutedFault, Gap, Story, quantile
+from dfs.chaos.verdict import ExecutedFault, Gap, RunLog, quantile
 
 SLOTS_MAX = 240  # points per curve; more would not be visible
 SLOT_S_MIN = 0.25
@@ -46,15 +46,15 @@ class Timeline:
     gaps: tuple[Gap, ...]
 
 
-def build_timeline(calls: Sequence[TimedCall], story: Story, gaps: Sequence[Gap]) -> Timeline:
+def build_timeline(calls: Sequence[TimedCall], run_log: RunLog, gaps: Sequence[Gap]) -> Timeline:
     """Build the time series from the successful calls, bucketed by completion time."""
-    duration_s = max(story.ended_s - story.began_s, SLOT_S_MIN)
+    duration_s = max(run_log.ended_s - run_log.began_s, SLOT_S_MIN)
     slot_s = max(SLOT_S_MIN, duration_s / SLOTS_MAX)
     count = max(1, int(duration_s / slot_s))
     counts = {curve: [0] * count for curve in CURVES}
     latencies: list[list[float]] = [[] for _ in range(count)]
     for call in calls:
-        at_s = call.ended_s - story.began_s
+        at_s = call.ended_s - run_log.began_s
         if call.outcome == "done" and 0 <= at_s < duration_s:
             slot = min(count - 1, int(at_s / slot_s))
             curve = "appends" if call.name == "append" else "reads" if call.is_read else "changes"
@@ -68,7 +68,7 @@ def build_timeline(calls: Sequence[TimedCall], story: Story, gaps: Sequence[Gap]
         {curve: [value / slot_s for value in values] for curve, values in counts.items()},
         [quantile(ended, 0.5) if ended else None for ended in latencies],
         [quantile(ended, 0.99) if ended else None for ended in latencies],
-        tuple(story.moments),
+        tuple(run_log.moments),
         tuple(gaps),
     )
 

@@ -35,7 +35,7 @@ class ExecutedFault:
 
 
 @dataclass(slots=True)
-class Story:
+class RunLog:
     """What a run did. `stopped` is the reason if it ended early; `left` describes what could not be undone."""
 
     began_s: float
@@ -95,12 +95,12 @@ class Verdict:
         return Outcome.INCONCLUSIVE if self.doubts else Outcome.CLEAN
 
 
-def judge(
+def check_run(
     history: History,
     acknowledged: Sequence[Acknowledged],
     log: bytes,
     unusable: Sequence[str],
-    story: Story,
+    run_log: RunLog,
     copies: Sequence[Copied] = (),
     excuses: Collection[str] = (),
 ) -> Verdict:
@@ -109,13 +109,13 @@ def judge(
     `log` is the final content of the appenders' file, and `unusable` lists the failures of the final read. `excuses`
     names the kinds of faults during which reads may fail because the masters have no quorum.
     """
-    faults = Counter(moment.fault for moment in story.moments)
-    began_s, ended_s = story.began_s, story.ended_s
+    faults = Counter(moment.fault for moment in run_log.moments)
+    began_s, ended_s = run_log.began_s, run_log.ended_s
     changes = sorted(end_s - began_s for _, end_s in history.changed_s if began_s < end_s < ended_s)
     pauses = list(pairwise([0.0, *changes, ended_s - began_s]))
-    doubts = [f"the run was stopped: {story.stopped}"] if story.stopped else []
-    doubts += [f"not undone: {description}" for description in story.left]
-    if not story.moments:
+    doubts = [f"the run was stopped: {run_log.stopped}"] if run_log.stopped else []
+    doubts += [f"not undone: {description}" for description in run_log.left]
+    if not run_log.moments:
         doubts.append("no fault was injected")
     return Verdict(
         (
@@ -123,18 +123,18 @@ def judge(
             _linearizable(history, "contents are whole and linearizable", is_file=True),
             _appends(history, acknowledged, log, copies),
             _durable(history, unusable),
-            _reads(history, story, excuses),
+            _reads(history, run_log, excuses),
         ),
         tuple(doubts),
         dict(sorted(history.counts.items())),
         dict(sorted(faults.items())),
         tuple(
-            Gap(begin_s, end_s, tuple(str(moment) for moment in story.moments if moment.overlaps(begin_s, end_s)))
+            Gap(begin_s, end_s, tuple(str(moment) for moment in run_log.moments if moment.overlaps(begin_s, end_s)))
             for begin_s, end_s in pauses
             if end_s - begin_s >= GAP_S
         ),
         tuple(sorted(end_s - begin_s for begin_s, end_s in pauses)),
-        _by_fault(pauses, story.moments),
+        _by_fault(pauses, run_log.moments),
     )
 
 
@@ -148,7 +148,7 @@ def _linearizable(history: History, name: str, *, is_file: bool) -> Guarantee:
     for key, calls in sorted(objects.items(), key=lambda item: str(item[0])):
         found = check(calls, FILE_MODEL if is_file else DIRECTORY_MODEL)
         if not found.is_linearizable:
-            broken.append(f"{key}: {found.story}")
+            broken.append(f"{key}: {found.explanation}")
     checked = count_text(sum(map(len, objects.values())), "call")
     return Guarantee(name, f"{checked} on {count_text(len(objects), 'object')}", tuple(broken))
 
@@ -188,13 +188,13 @@ def _durable(history: History, unusable: Sequence[str]) -> Guarantee:
     return Guarantee("nothing acknowledged is lost", read, tuple(broken))
 
 
-def _reads(history: History, story: Story, excuses: Collection[str]) -> Guarantee:
+def _reads(history: History, run_log: RunLog, excuses: Collection[str]) -> Guarantee:
     count = sum(call.is_read for call in history.timed)
-    excused = [moment for moment in story.moments if moment.fault in excuses]
+    excused = [moment for moment in run_log.moments if moment.fault in excuses]
     failed = tuple(
         description
         for begun_s, ended_s, description in history.failed_reads
-        if not any(m.struck_s <= ended_s - story.began_s and begun_s - story.began_s <= m.whole_s for m in excused)
+        if not any(m.struck_s <= ended_s - run_log.began_s and begun_s - run_log.began_s <= m.whole_s for m in excused)
     )
     return Guarantee("every read is answered", count_text(count, "read"), failed)
 

@@ -12,7 +12,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 
-from dfs.chaos.verdict import Guarantee, Story
+from dfs.chaos.verdict import Guarantee, RunLog
 from dfs.formatting import count_text
 from tests.support.chaos.mount_history import PENDING, WRITERS, Operation, mount_of, token_of
 
@@ -30,9 +30,9 @@ _FAULT_ERRORS = frozenset({"ETIMEDOUT", "EIO", "ENOSPC"})
 _RESULTS = {("createat", "EEXIST"), ("unlinkat", "ENOENT")}  # errors that report the state of a token
 
 
-def check_mounts(operations: Sequence[Operation], story: Story, quorum_faults: Collection[str]) -> list[Guarantee]:
+def check_mounts(operations: Sequence[Operation], run_log: RunLog, quorum_faults: Collection[str]) -> list[Guarantee]:
     """Check a history, including its final read. `quorum_faults` names the faults during which reads may fail."""
-    checker = _Checker(operations, story, quorum_faults)
+    checker = _Checker(operations, run_log, quorum_faults)
     reads = checker.reads
     remote = sum(any(checker.required(read, writer)[1] for writer in _remote_writers(read)) for read in reads)
     unlinked = sum(read.is_unlinked for read in reads)
@@ -65,9 +65,9 @@ def _remote_writers(read: Operation) -> list[int]:
 class _Checker:
     """An indexed history. Each check yields a description of every violation."""
 
-    def __init__(self, operations: Sequence[Operation], story: Story, quorum_faults: Collection[str]) -> None:
+    def __init__(self, operations: Sequence[Operation], run_log: RunLog, quorum_faults: Collection[str]) -> None:
         self._operations = sorted(operations, key=lambda operation: operation.begun_s)
-        self._story, self._quorum_faults = story, quorum_faults
+        self._story, self._quorum_faults = run_log, quorum_faults
         self.reads = [one for one in self._operations if one.name == "read" and not one.error]
         self._writes: dict[tuple[int, int], list[Operation]] = defaultdict(list)  # by file and writer
         self._commits: dict[tuple[int, int], list[Operation]] = defaultdict(list)

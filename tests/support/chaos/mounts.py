@@ -21,7 +21,7 @@ from threading import Event
 import msgspec
 
 from dfs.chaos.report import Report
-from dfs.chaos.verdict import ExecutedFault, Story
+from dfs.chaos.verdict import ExecutedFault, RunLog
 from dfs.client import DfsClient
 from dfs.errors import DfsError
 from dfs.local.process import ProcessMark
@@ -184,19 +184,19 @@ class MountClients:
             mount.crash()
             self._kills.append((mount.point.name, killed_s, time.monotonic()))
 
-    def finish(self, story: Story) -> list[Operation]:
-        """Stop the workload, add the daemon kills to `story`, and return the history with a final read of all files.
+    def finish(self, run_log: RunLog) -> list[Operation]:
+        """Stop the workload, add the daemon kills to `run_log`, and return the history with a final read of all files.
 
         The mounts are killed before that read, so it finds only what they had committed.
         """
         self._stop.set()
         self._killer.result()
         for name, killed_s, restarted_s in self._kills:
-            at_s = killed_s - story.began_s
-            story.moments.append(ExecutedFault(KILL_MOUNT, (name,), at_s, at_s, restarted_s - story.began_s))
-        story.moments.sort(key=lambda fault: fault.struck_s)
+            at_s = killed_s - run_log.began_s
+            run_log.moments.append(ExecutedFault(KILL_MOUNT, (name,), at_s, at_s, restarted_s - run_log.began_s))
+        run_log.moments.sort(key=lambda fault: fault.struck_s)
         if not self._mounts[0].can_restart:
-            story.skipped.append(f"{KILL_MOUNT}: this kernel cannot resend FUSE requests to a new daemon")
+            run_log.skipped.append(f"{KILL_MOUNT}: this kernel cannot resend FUSE requests to a new daemon")
         stop_workers(self._workers)
         self._kill_all()
         operations = [operation for name in MOUNTS for operation in load(self._history(name))]
@@ -238,14 +238,14 @@ def _final_read(client: DfsClient, operations: Collection[Operation]) -> Iterato
 
 
 def with_mount_checks(
-    report: Report, operations: list[Operation], story: Story, quorum_faults: Collection[str]
+    report: Report, operations: list[Operation], run_log: RunLog, quorum_faults: Collection[str]
 ) -> Report:
     """Return the report extended by the results and call counts of the mount workload."""
     verdict = report.verdict
     calls = count_calls(operations)
     verdict = replace(
         verdict,
-        promises=(*verdict.promises, *check_mounts(operations, story, quorum_faults)),
+        promises=(*verdict.promises, *check_mounts(operations, run_log, quorum_faults)),
         doubts=verdict.doubts if calls["mount read done"] else (*verdict.doubts, "no read on a mount succeeded"),
         calls=dict(sorted((verdict.calls | calls).items())),
     )

@@ -99,14 +99,14 @@ def run_chaos(
             prefix = launcher(without) if without == sabotage.MOUNT_COMMIT else ()
             mounted = stack.enter_context(mounts.MountClients(cluster, directory / "mounts", seed, prefix))
         with Monitor(config) as monitor, clients:
-            story = run.perform(clients, monitor)
-            story.skipped += skipped
-            operations = mounted.finish(story) if mounted else []
-            report = conclude(about, clients, story, faults.LOSES_QUORUM)
+            run_log = run.perform(clients, monitor)
+            run_log.skipped += skipped
+            operations = mounted.finish(run_log) if mounted else []
+            report = conclude(about, clients, run_log, faults.LOSES_QUORUM)
         if mounted:
-            report = mounts.with_mount_checks(report, operations, story, faults.LOSES_QUORUM)
+            report = mounts.with_mount_checks(report, operations, run_log, faults.LOSES_QUORUM)
         if keep is not None and report.outcome != "clean":
-            write(keep, report, story, clients.history.timed)
+            write(keep, report, run_log, clients.history.timed)
             for name in NODES:
                 (keep / f"{name}.log").write_text(cluster.log_of(name), encoding="utf-8")
             if mounted:

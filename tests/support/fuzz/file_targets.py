@@ -19,7 +19,7 @@ from dfs.chaos.journal import Head, Journal, RunCommand, StartNode, unfinished
 from dfs.chaos.records import History
 from dfs.chaos.report import About, assemble
 from dfs.chaos.report import load as load_report
-from dfs.chaos.verdict import Story, judge
+from dfs.chaos.verdict import RunLog, check_run
 from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.identity import DIRECTORY_FORMAT, IDENTITY_FILE, claim
 from dfs.chunk.layout import encode_footer
@@ -201,11 +201,11 @@ def _undo_sample() -> bytes:
 
 
 def _report_sample() -> bytes:
-    story = Story(100.0)
-    story.ended_s = 101.0
-    verdict = judge(History(), (), b"", (), story)
+    run_log = RunLog(100.0)
+    run_log.ended_s = 101.0
+    verdict = check_run(History(), (), b"", (), run_log)
     about = About("run", CLUSTER, is_throw_away=True, seed=7, begun_ms=8, version="1", again="dfs chaos run")
-    return msgspec.json.encode(assemble(about, verdict, story, ()))
+    return msgspec.json.encode(assemble(about, verdict, run_log, ()))
 
 
 def _seal_sample() -> bytes:

@@ -148,7 +148,7 @@ class RaftSimulation:
         for calls in split(self.history.calls).values():
             verdict = check(calls, MODEL)
             if not verdict.is_linearizable:
-                raise InvariantViolation(f"the history is not linearizable: {verdict.story}")
+                raise InvariantViolation(f"the history is not linearizable: {verdict.explanation}")
 
     # --- phases of a run
 

@@ -183,7 +183,7 @@ def test_failed_undo_of_one_target_does_not_block_the_others(tmp_path: Path) -> 
     run._inject(track, fault, ("c1", "c2"))
     run._undo()
     assert mark.exists()
-    assert ["false exited with status 1" in words for words in run.story.left] == [True]
+    assert ["false exited with status 1" in words for words in run.run_log.left] == [True]
     assert [step for _, step in journal.steps] == [RunCommand("c2", ("false",))]
     journal.close()
 

@@ -73,7 +73,7 @@ def test_stale_read_is_refused() -> None:
     stale = (call("write", 1, "ok", 1, 2), call("write", 2, "ok", 3, 4), call("read", None, 1, 5, 6))
     verdict = check(stale, REGISTER)
     assert not verdict.is_linearizable
-    assert "read(None)" in verdict.story
+    assert "read(None)" in verdict.explanation
 
 
 def test_lost_write_is_refused() -> None:

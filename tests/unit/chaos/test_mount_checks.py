@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dfs.chaos.verdict import ExecutedFault, Story
+from dfs.chaos.verdict import ExecutedFault, RunLog
 from dfs.testing.cluster import wait_until
 from tests.support.chaos.mount_checks import AVAILABILITY, DIRECTORIES, IDENTITY, KILL_MOUNT, VISIBILITY, check_mounts
 from tests.support.chaos.mount_history import (
@@ -46,8 +46,8 @@ def read(at_s: float, reader: int, slot: tuple[int, int] | None, *, opened_s: fl
 
 def violated(*operations: Operation, fault: str = "") -> list[str]:
     """Return the violated guarantees. `fault` is active from second 1 to second 2."""
-    story = Story(0.0, [ExecutedFault(fault, ("x",), 1.0, 1.5, 2.0)] if fault else [])
-    return [one.name for one in check_mounts(operations, story, {"kill-all-masters"}) if one.broken]
+    run_log = RunLog(0.0, [ExecutedFault(fault, ("x",), 1.0, 1.5, 2.0)] if fault else [])
+    return [one.name for one in check_mounts(operations, run_log, {"kill-all-masters"}) if one.broken]
 
 
 WRITE = call("write", 1, sequence=5)
@@ -185,6 +185,6 @@ def test_workload_on_a_local_file_system_has_no_violations(tmp_path: Path) -> No
         elif path.is_file() and not path.name.startswith("token"):
             found = {"path": str(path.relative_to(root)), "content": parse(path.read_bytes())}
             operations.append(call("read", end_s, FINAL, subject=0, opened_s=end_s, **found))
-    guarantees = check_mounts(operations, Story(0.0), ())
+    guarantees = check_mounts(operations, RunLog(0.0), ())
     assert [violation for one in guarantees for violation in one.broken] == []
     assert [one.checked for one in guarantees if one.checked.startswith("0 ")] == []

@@ -13,19 +13,19 @@ from dfs.chaos.linearizability import Call
 from dfs.chaos.records import Acknowledged, Copied, History, TimedCall, make_record
 from dfs.chaos.report import About, assemble, exit_code, lines, load, write
 from dfs.chaos.timeline import Chart, build_timeline, nice_ceiling
-from dfs.chaos.verdict import ExecutedFault, Outcome, Story, Verdict, judge
+from dfs.chaos.verdict import ExecutedFault, Outcome, RunLog, Verdict, check_run
 from dfs.checksum import crc32c
 from dfs.errors import NotFound
 
 ABOUT = About("r-1", 'test <&> "1"', False, 7, 0, "1.0", "dfs chaos run --seed 7")
 
 
-def story(**changes: object) -> Story:
+def run_log(**changes: object) -> RunLog:
     moments = [
         ExecutedFault("kill-leader", ("m2",), 2.0, 4.0, 5.0),
         ExecutedFault("pause-server", ("c<1>",), 6.0, 7.0, 7.5),
     ]
-    return Story(**{"began_s": 100.0, "moments": moments, "ended_s": 110.0, **changes})  # type: ignore[arg-type]
+    return RunLog(**{"began_s": 100.0, "moments": moments, "ended_s": 110.0, **changes})  # type: ignore[arg-type]
 
 
 def history(extra: list[TimedCall] | None = None) -> History:
@@ -51,7 +51,7 @@ def history(extra: list[TimedCall] | None = None) -> History:
 
 
 def verdict(made: History, log: bytes = b"", acknowledged: tuple[Acknowledged, ...] = (), **changes: object) -> Verdict:
-    return judge(made, acknowledged, log, (), story(**changes))
+    return check_run(made, acknowledged, log, (), run_log(**changes))
 
 
 def broken(found: Verdict) -> list[str]:
@@ -106,18 +106,20 @@ def test_log_copies_must_be_prefixes_with_all_acknowledged_records() -> None:
     one, two = make_record(1, 1, 50), make_record(1, 2, 50)
     acknowledged, log = (Acknowledged(1, 1, 0), Acknowledged(1, 2, len(one))), one + two
     fine = [Copied(0, crc32c(b""), 0), Copied(len(one), crc32c(one), len(one)), Copied(len(log), crc32c(log), 0)]
-    assert broken(judge(history(), acknowledged, log, (), story(), fine)) == []
+    assert broken(check_run(history(), acknowledged, log, (), run_log(), fine)) == []
     for bad in (
         Copied(0, crc32c(b""), len(one)),  # lacks a record that was acknowledged earlier
         Copied(len(two), crc32c(two), 0),  # different content
         Copied(len(log) + 1, crc32c(log + b"?"), 0),  # longer than the final file
     ):
-        found = judge(history(), acknowledged, log, (), story(), [*fine, bad])
+        found = check_run(history(), acknowledged, log, (), run_log(), [*fine, bad])
         assert broken(found) == ["each acknowledged append is there exactly once"]
 
 
 def test_unreadable_object_at_the_end_is_data_loss() -> None:
-    found = judge(history(), (), b"", ["/.chaos-x/0: file1 is inaccessible although the cluster is healthy"], story())
+    found = check_run(
+        history(), (), b"", ["/.chaos-x/0: file1 is inaccessible although the cluster is healthy"], run_log()
+    )
     assert broken(found) == ["nothing acknowledged is lost"]
 
 
@@ -131,8 +133,8 @@ def test_stopped_or_faultless_run_is_inconclusive() -> None:
 
 def test_report_round_trips(tmp_path: Path) -> None:
     made = history()
-    report = assemble(ABOUT, judge(made, (), b"", (), story()), story(), made.timed)
-    files = write(tmp_path / "r", report, story(), made.timed)
+    report = assemble(ABOUT, check_run(made, (), b"", (), run_log()), run_log(), made.timed)
+    files = write(tmp_path / "r", report, run_log(), made.timed)
     assert {"report.txt", "report.json", "history.jsonl", "timeline.svg"} <= {path.name for path in files}
     assert load(tmp_path / "r") == report
     assert exit_code(report) == 0
@@ -146,15 +148,15 @@ def test_report_round_trips(tmp_path: Path) -> None:
 
 def test_text_report_explains_a_violation() -> None:
     made = history([TimedCall("/.chaos-x/0/dir0", "list", None, ("b",), "done", 109, 109.1, True)])
-    text = "\n".join(lines(assemble(ABOUT, judge(made, (), b"", (), story()), story(), made.timed)))
+    text = "\n".join(lines(assemble(ABOUT, check_run(made, (), b"", (), run_log()), run_log(), made.timed)))
     assert text.startswith("BROKEN")
     assert "cannot linearize" in text
 
 
 def test_chart_is_well_formed_and_shows_every_fault_and_stall() -> None:
     made = history()
-    found = judge(made, (), b"", (), story())
-    timeline = build_timeline(made.timed, story(), found.gaps)
+    found = check_run(made, (), b"", (), run_log())
+    timeline = build_timeline(made.timed, run_log(), found.gaps)
     root = ET.parse(io.StringIO(Chart(timeline).svg('a <title> & "more"', "sub"))).getroot()
     assert root.tag == "{http://www.w3.org/2000/svg}svg"
     texts = [element.text or "" for element in root.iter("{http://www.w3.org/2000/svg}text")]
@@ -173,9 +175,9 @@ def test_chart_is_well_formed_and_shows_every_fault_and_stall() -> None:
 
 
 def test_empty_run_still_has_a_chart() -> None:
-    empty = Story(0.0, ended_s=0.0)
+    empty = RunLog(0.0, ended_s=0.0)
     ET.fromstring(Chart(build_timeline([], empty, [])).svg("t", "s"))
-    verdict = judge(History(), (), b"", (), empty)
+    verdict = check_run(History(), (), b"", (), empty)
     assert verdict.outcome is Outcome.INCONCLUSIVE
     assert list(lines(assemble(ABOUT, verdict, empty, [])))
 
@@ -186,6 +188,6 @@ def test_axis_ends_at_a_round_number(value: float, ceiling: float) -> None:
 
 
 def test_rates_count_successful_calls() -> None:
-    timeline = build_timeline(history().timed, story(), [])
+    timeline = build_timeline(history().timed, run_log(), [])
     total = sum(sum(values) for values in timeline.rates.values()) * timeline.slot_s
     assert round(total) == sum(100 <= call.ended_s < 110 for call in history().timed)

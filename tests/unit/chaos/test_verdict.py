@@ -10,7 +10,7 @@ import pytest
 from dfs.chaos.clients import FILE_SIZES, generation_bytes, generation_of
 from dfs.chaos.records import History, check_order
 from dfs.chaos.report import About, assemble
-from dfs.chaos.verdict import ExecutedFault, Outcome, Story, judge
+from dfs.chaos.verdict import ExecutedFault, Outcome, RunLog, check_run
 from dfs.errors import DeadlineExceeded, DfsError, NoQuorum, NotFound
 from tests.support.chaos.faults import LOSES_QUORUM, kinds
 from tests.support.chaos.report import page
@@ -34,7 +34,7 @@ def history_of(*calls: tuple[str, str, Any, Any]) -> History:
 
 
 def is_broken(*calls: tuple[str, str, Any, Any]) -> bool:
-    return judge(history_of(*calls), (), b"", (), Story(0.0)).outcome is Outcome.BROKEN
+    return check_run(history_of(*calls), (), b"", (), RunLog(0.0)).outcome is Outcome.BROKEN
 
 
 def test_a_lost_acknowledged_write_is_found() -> None:
@@ -67,8 +67,8 @@ def test_failed_read_is_a_violation_unless_the_quorum_was_lost() -> None:
     history = history_of(("file", "read", None, DeadlineExceeded("too late")))
     began_s = time.monotonic() - 10
     for name in kinds():
-        story = Story(began_s, [ExecutedFault(name, (), 9.0, 10.0, 20.0)], ended_s=began_s + 20)
-        found = judge(history, (), b"", (), story, excuses=LOSES_QUORUM)
+        run_log = RunLog(began_s, [ExecutedFault(name, (), 9.0, 10.0, 20.0)], ended_s=began_s + 20)
+        found = check_run(history, (), b"", (), run_log, excuses=LOSES_QUORUM)
         assert found.outcome is (Outcome.CLEAN if name in LOSES_QUORUM else Outcome.BROKEN)
 
 
@@ -97,9 +97,9 @@ def test_reliability_page_sums_runs_and_lists_violations() -> None:
     reports = []
     for seed, calls in ((1, (("file1", "put", 1, "ok"),)), (2, (("file1", "read", None, -1),))):
         history = history_of(*calls)
-        story = Story(0.0, [ExecutedFault("kill-leader", ("m1",), 1.0, 2.0, 3.0)], ended_s=30.0)
+        run_log = RunLog(0.0, [ExecutedFault("kill-leader", ("m1",), 1.0, 2.0, 3.0)], ended_s=30.0)
         about = About("x", "test", True, seed, 0, "1", "")
-        reports.append(assemble(about, judge(history, (), b"", (), story), story, history.timed))
+        reports.append(assemble(about, check_run(history, (), b"", (), run_log), run_log, history.timed))
     text = page(reports, "abc", "1000 seeds")
     for words in (
         "| calls checked | 2 |",
