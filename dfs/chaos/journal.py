@@ -29,7 +29,7 @@ from dfs.clock import Deadline
 from dfs.config import load_config
 from dfs.errors import ConfigError, Conflict, DfsError, NotFound, Overloaded
 from dfs.local.cluster import LocalCluster
-from dfs.local.process import ProcessMark
+from dfs.local.process import ProcessIdentity
 
 SUFFIX = ".undo"
 FILE_SIZE_MAX = 16 << 20  # bytes; a run writes a few hundred per fault
@@ -53,7 +53,7 @@ class ResumeProcess(msgspec.Struct, frozen=True, tag="resume_process"):
         return f"SIGCONT to {self.name}, process {self.pid}"
 
     def undo(self) -> None:
-        ProcessMark(self.pid, self.start_ticks, self.boot_id).send(signal.SIGCONT)  # a no-op if it has exited
+        ProcessIdentity(self.pid, self.start_ticks, self.boot_id).send(signal.SIGCONT)  # a no-op if it has exited
 
 
 class StartNode(msgspec.Struct, frozen=True, tag="start_node"):

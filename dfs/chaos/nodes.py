@@ -21,7 +21,7 @@ from dfs.chaos.scenario import Action
 from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.local.cluster import LocalCluster
-from dfs.local.process import ProcessMark
+from dfs.local.process import ProcessIdentity
 
 FILLER_PIECE_SIZE = 1 << 20  # bytes
 FILLER = "filler"
@@ -78,7 +78,9 @@ def _local_injectors(local: LocalCluster, name: str) -> dict[Action, Injector]:
     return {
         Action.KILL: Injector(f"SIGKILL to {name}, then start it again", lambda: (start,), lambda: local.kill(name)),
         Action.RESTART: Injector(f"SIGTERM to {name}, then start it again", lambda: (start,), lambda: local.stop(name)),
-        Action.PAUSE: _pause(name, f"SIGSTOP to {name}, then SIGCONT", lambda: ProcessMark.load(local.pid_path(name))),
+        Action.PAUSE: _pause(
+            name, f"SIGSTOP to {name}, then SIGCONT", lambda: ProcessIdentity.load(local.pid_path(name))
+        ),
     }
 
 
@@ -108,8 +110,8 @@ def _destructive_injectors(local: LocalCluster, name: str, disk: Path | None) ->
     return injectors
 
 
-def _pause(name: str, words: str, find: Callable[[], ProcessMark | None]) -> Injector:
-    journaled: list[ProcessMark] = []  # pause the journaled process, even if the daemon is restarted in between
+def _pause(name: str, words: str, find: Callable[[], ProcessIdentity | None]) -> Injector:
+    journaled: list[ProcessIdentity] = []  # pause the journaled process, even if the daemon is restarted in between
 
     def steps() -> tuple[Step, ...]:
         mark = find()
@@ -153,7 +155,7 @@ def fill(filler: Path) -> None:
 def process_node(config: ClusterConfig, name: str, pid: int) -> Node:
     """Return a daemon identified only by its process ID. It can be paused but not restarted."""
     _section(config, name)
-    mark = ProcessMark.of(pid)
+    mark = ProcessIdentity.of(pid)
     if mark is None:
         raise InvalidArgument(f"there is no process {pid} for {name}")
     if pid in _ancestors():

@@ -60,7 +60,7 @@ class LockHolder(Caller):
         """Take over the locks of a dead process whose `id` was `holder`. The list of locks is fetched later."""
         with self._lock:
             self.id, self._needs_fetch = holder, True
-            self._need_renewer()
+            self._start_renewer()
 
     def _fetch_held(self) -> None:
         """Fetch the list of held locks from the masters if that has not been done since `resume`."""
@@ -72,7 +72,7 @@ class LockHolder(Caller):
                 self._held |= {(lock.inode, lock.is_flock, lock.owner) for lock in locks}
                 self._is_registered, self._needs_fetch = bool(locks), False
 
-    def _need_renewer(self) -> None:
+    def _start_renewer(self) -> None:
         """Start the renewal thread unless it is running. The caller holds `_lock`."""
         if self._renewer is None:
             renewer = threading.Thread(target=self._renew, name="dfs-locks", daemon=True)
@@ -89,7 +89,7 @@ class LockHolder(Caller):
             self._held.add(owner)  # before the request, because its outcome may be unknown
             if is_new:
                 self.note(holder)
-            self._need_renewer()
+            self._start_renewer()
         try:
             reply = self._change(lambda call: m.LockFile(call, holder, lock, is_new), m.LockReply)
         except Conflict as error:
@@ -144,7 +144,7 @@ class LockHolder(Caller):
         """Queue an unlock for the renewal thread to send."""
         with self._lock:
             self._deferred_unlocks.append(lock)
-            self._need_renewer()
+            self._start_renewer()
 
     def _flush_deferred_unlocks(self, owner: tuple[int, bool, int]) -> None:
         """Send an owner's deferred unlocks before it locks again; sent later, they could release the new lock."""
@@ -165,7 +165,7 @@ class LockHolder(Caller):
                 self.owe(deferred[0])
                 raise
 
-    def _pay(self) -> None:
+    def _send_deferred_unlock(self) -> None:
         """Send one deferred unlock."""
         with self._unlock_mutex:
             with self._lock:
@@ -217,7 +217,7 @@ class LockHolder(Caller):
                 if is_registered:  # otherwise the first lock is in flight, and a renewal would report it as lost
                     self._renew_lease(holder)
                 for _ in range(len(self._deferred_unlocks)):
-                    self._pay()
+                    self._send_deferred_unlock()
             except Conflict as error:
                 self._lose(holder, error)
             except DfsError as error:

@@ -266,7 +266,7 @@ class DfsFile(io.RawIOBase):
         self._owner.check()
 
 
-def bytes_at_hand(file: DfsFile) -> memoryview | None:
+def inline_bytes(file: DfsFile) -> memoryview | None:
     """Return the content of an inline file, which the master sent with its status; None for other files."""
     located = file._table.find(0) if 0 < file.size == file._sealed_size else None
     if located is None or not located.extent.content or located.extent.length != file.size:

@@ -22,7 +22,7 @@ from dfs.formatting import shell_quote
 from dfs.local.findings import exit_reason_in, group_by_message, join_failure_in
 from dfs.local.health import masters_with_leader, wait_until_healthy
 from dfs.local.ports import other_port_prefix
-from dfs.local.process import ProcessMark, spawn
+from dfs.local.process import ProcessIdentity, spawn
 from dfs.log import FILE_SIZE_MAX, FILE_VARIABLE
 from dfs.net.auth import make_secret
 from dfs.net.sockets import AddressNotReady, listening_socket
@@ -66,7 +66,7 @@ class LocalCluster:
 
     def pids(self) -> dict[str, int]:
         """Return the process IDs of the running nodes."""
-        identities = {name: ProcessMark.load(self.pid_path(name)) for name in self.names}
+        identities = {name: ProcessIdentity.load(self.pid_path(name)) for name in self.names}
         return {
             name: identity.pid for name, identity in identities.items() if identity is not None and identity.is_running
         }
@@ -128,7 +128,7 @@ class LocalCluster:
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
         """Send a signal to a node and, if the signal is fatal, wait for it to exit. Safe against pid reuse."""
         self._check(name)
-        identity = ProcessMark.load(self.pid_path(name))
+        identity = ProcessIdentity.load(self.pid_path(name))
         if identity is None or not identity.send(number):
             raise InvalidArgument(f"cannot signal {name}: it is not running; see {self.log_path(name)}")
         if number in _FATAL_SIGNALS:
@@ -266,7 +266,7 @@ class LocalCluster:
 
     def _stop(self, names: Iterator[str] | list[str], grace_s: float) -> list[str]:
         identities = {
-            name: identity for name in names if (identity := ProcessMark.load(self.pid_path(name))) is not None
+            name: identity for name in names if (identity := ProcessIdentity.load(self.pid_path(name))) is not None
         }
         stopped = [name for name, identity in identities.items() if identity.send(signal.SIGTERM)]
         deadline = Deadline.after(grace_s)

@@ -1,6 +1,6 @@
 """Start, identify and signal daemon processes safely despite pid reuse.
 
-A `ProcessMark` combines the pid with the process start time and the boot ID. Signals are sent through a pidfd that is
+A `ProcessIdentity` combines the pid with the process start time and the boot ID. Signals are sent through a pidfd that is
 opened before the identity is verified, so they cannot reach another process that reuses the pid.
 
 `m1.pid` contains only the pid, for `kill $(cat m1.pid)`; `m1.identity` contains the full identity. If a /tmp cleaner
@@ -35,7 +35,7 @@ _DEFAULT_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessMark:
+class ProcessIdentity:
     """The identity of a process, unique across pid reuse and reboots. `start_ticks` is field 22 of /proc/PID/stat."""
 
     pid: int
@@ -43,13 +43,13 @@ class ProcessMark:
     boot_id: str
 
     @classmethod
-    def of(cls, pid: int) -> ProcessMark | None:
+    def of(cls, pid: int) -> ProcessIdentity | None:
         """Return the identity of the process with this pid, or None if it does not exist or is a zombie."""
         found = _state_and_start(pid)
         return None if found is None or found[0] in _DEAD_STATES else cls(pid, found[1], _boot_id())
 
     @classmethod
-    def load(cls, path: Path) -> ProcessMark | None:
+    def load(cls, path: Path) -> ProcessIdentity | None:
         """Return the identity in a pid file, or None if there is no valid one.
 
         If the file is missing but its daemon is running, the file is recreated.
@@ -60,7 +60,7 @@ class ProcessMark:
             raise ConfigError(f"cannot read the pid file {path}: {error.strerror or error}") from None
 
     @classmethod
-    def _read(cls, path: Path) -> ProcessMark | None:
+    def _read(cls, path: Path) -> ProcessIdentity | None:
         try:
             words = _words(path)
             if len(words) == 1:
@@ -72,7 +72,7 @@ class ProcessMark:
             return None
 
     @classmethod
-    def _rediscover(cls, path: Path) -> ProcessMark | None:
+    def _rediscover(cls, path: Path) -> ProcessIdentity | None:
         identity = _spawned(int(time.monotonic())).get(os.fsencode(path.with_suffix(LOG_SUFFIX)))
         if identity is None or not identity.is_running:
             return None
@@ -137,7 +137,7 @@ class ProcessMark:
         return True
 
 
-def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> ProcessMark:
+def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> ProcessIdentity:
     """Start a process in a new session, with stdin from /dev/null and stdout and stderr appended to `output`.
 
     The process outlives the caller, starts with default signal handling, and inherits no other file descriptors.
@@ -159,7 +159,7 @@ def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> P
             pid = os.posix_spawn(words[0], words, dict(environ), **options)
     except OSError as error:
         raise ConfigError(f"cannot start {command[0]} with output to {output}: {error.strerror or error}") from None
-    identity = ProcessMark.of(pid)
+    identity = ProcessIdentity.of(pid)
     if identity is None:  # the child has already exited and must be reaped
         os.waitpid(pid, 0)
         raise InternalError(f"{' '.join(command)} exited immediately; see {output}")
@@ -167,7 +167,7 @@ def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> P
 
 
 @lru_cache(maxsize=1)
-def _spawned(_second: int) -> dict[bytes, ProcessMark]:
+def _spawned(_second: int) -> dict[bytes, ProcessIdentity]:
     """Return the daemons started by `spawn`, keyed by log path. The argument limits scans to one per second."""
     found = {}
     variable = FILE_VARIABLE.encode() + b"="
@@ -177,7 +177,7 @@ def _spawned(_second: int) -> dict[bytes, ProcessMark]:
                 continue  # a daemon's child, which inherits the same environment
             environment = (_PROC / str(pid) / "environ").read_bytes().split(b"\0")
             logs = [entry.removeprefix(variable) for entry in environment if entry.startswith(variable)]
-            identity = ProcessMark.of(pid) if logs else None
+            identity = ProcessIdentity.of(pid) if logs else None
             if identity is not None:
                 found[logs[0]] = identity
     return found

@@ -41,7 +41,7 @@ from typing import Final
 from msgspec import structs
 
 from dfs import acl
-from dfs.client.open_file import DfsFile, bytes_at_hand
+from dfs.client.open_file import DfsFile, inline_bytes
 from dfs.errors import Conflict, DfsError, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.appenders import Appenders
@@ -270,7 +270,7 @@ class Content:
         with self._lock:
             if self.user_count != 1 or self._is_dirty or self._reader is None or version != version_of(self._base):
                 return None
-            return bytes_at_hand(self._reader)
+            return inline_bytes(self._reader)
 
     def _open(self) -> DfsFile:
         """Return a reader of the current version, and keep it unless a local commit has overtaken it."""

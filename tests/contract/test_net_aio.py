@@ -196,7 +196,9 @@ def test_close_answers_the_pending_fast_path_request() -> None:
 
     async def work(server: AioServer) -> None:
         channel = await AioChannel.connect(server.address, KEY, long_deadline())
-        await until(lambda: bool(server._authenticated))  # a request that arrives with the handshake takes the slow path
+        await until(
+            lambda: bool(server._authenticated)
+        )  # a request that arrives with the handshake takes the slow path
         call = asyncio.ensure_future(channel.call(Stat("/a"), long_deadline()))
         await until(lambda: bool(waiting))
         with pytest.raises(Conflict, match="slow path"):

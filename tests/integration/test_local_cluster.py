@@ -20,7 +20,7 @@ from dfs.config import ClusterConfig, load_config
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
 from dfs.local.cluster import LocalCluster
 from dfs.local.ports import cluster_ini, free_ports
-from dfs.local.process import ProcessMark, spawn
+from dfs.local.process import ProcessIdentity, spawn
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 SLEEPER = [sys.executable, "-c", "import time; print('awake', flush=True); time.sleep(600)"]
@@ -53,10 +53,10 @@ def unrelated() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def is_alive(pid: int) -> bool:
-    return ProcessMark.of(pid) is not None
+    return ProcessIdentity.of(pid) is not None
 
 
-def spawn_ready(command: list[str], output: Path) -> ProcessMark:
+def spawn_ready(command: list[str], output: Path) -> ProcessIdentity:
     mark = spawn(command, os.environ, output)
     wait_until(lambda: output.exists() and "awake" in output.read_text(), 30, "the process runs")
     return mark
@@ -149,10 +149,10 @@ def test_master_refuses_a_data_directory_with_foreign_files(config: ClusterConfi
 
 def test_recycled_pid_is_never_signalled(config: ClusterConfig, unrelated: subprocess.Popen[bytes]) -> None:
     cluster = LocalCluster(config)
-    mark = ProcessMark.of(unrelated.pid)
+    mark = ProcessIdentity.of(unrelated.pid)
     assert mark is not None
-    ProcessMark(mark.pid, mark.start_ticks - 1, mark.boot_id).save(cluster.pid_path("m1"))
-    ProcessMark(mark.pid, mark.start_ticks, "another-boot").save(cluster.pid_path("c1"))
+    ProcessIdentity(mark.pid, mark.start_ticks - 1, mark.boot_id).save(cluster.pid_path("m1"))
+    ProcessIdentity(mark.pid, mark.start_ticks, "another-boot").save(cluster.pid_path("c1"))
     assert cluster.pids() == {}
     assert cluster.died() == ["m1", "c1"]
     for name in ("m1", "c1"):
@@ -167,7 +167,7 @@ def test_recycled_pid_is_never_signalled(config: ClusterConfig, unrelated: subpr
 def test_corrupt_pid_file_is_ignored(config: ClusterConfig, content: str) -> None:
     cluster = LocalCluster(config)
     cluster.pid_path("m1").write_text(content)
-    assert ProcessMark.load(cluster.pid_path("m1")) is None
+    assert ProcessIdentity.load(cluster.pid_path("m1")) is None
     assert cluster.pids() == {}
     assert cluster.down() == []
 
@@ -238,7 +238,7 @@ def test_health_timeout_names_the_unresponsive_node(config: ClusterConfig, unrel
     cluster = LocalCluster(config)
     cluster.config.secret_file.touch(mode=0o600)
     cluster.config.secret_file.write_text("0" * 64)
-    mark = ProcessMark.of(unrelated.pid)
+    mark = ProcessIdentity.of(unrelated.pid)
     assert mark is not None
     mark.save(cluster.pid_path("m1"))  # a running process that is not a master
     try:
@@ -272,7 +272,7 @@ def test_a_lost_secret_is_not_replaced_while_daemons_run_with_it(
     config: ClusterConfig, unrelated: subprocess.Popen[bytes]
 ) -> None:
     cluster = LocalCluster(config)
-    mark = ProcessMark.of(unrelated.pid)
+    mark = ProcessIdentity.of(unrelated.pid)
     assert mark is not None
     mark.save(cluster.pid_path("m1"))
     with pytest.raises(ConfigError, match=r"secret file .* is missing but still in use by m1"):

@@ -761,7 +761,7 @@ def test_background_commits_do_not_pile_up_while_the_cluster_is_unreachable(
 @pytest.fixture
 def inline_data(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a file's data arrive with its status, as it does for an inline file."""
-    monkeypatch.setattr("dfs.mount.content.bytes_at_hand", lambda file: memoryview(file.read_at(0, file.size)))
+    monkeypatch.setattr("dfs.mount.content.inline_bytes", lambda file: memoryview(file.read_at(0, file.size)))
 
 
 @pytest.mark.usefixtures("inline_data")

@@ -24,7 +24,7 @@ from dfs.chaos.report import Report
 from dfs.chaos.verdict import ExecutedFault, RunLog
 from dfs.client import DfsClient
 from dfs.errors import DfsError
-from dfs.local.process import ProcessMark
+from dfs.local.process import ProcessIdentity
 from dfs.mount import device
 from dfs.net.parts import Kind
 from dfs.testing.cluster import ClusterUnderTest, wait_until
@@ -110,7 +110,7 @@ class _Mount:
 
     def _kill_daemon(self) -> None:
         for pid in self._daemon_pids()[-1:]:
-            mark = ProcessMark.of(pid)
+            mark = ProcessIdentity.of(pid)
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 if mark and os.fsencode(self.point) in Path(f"/proc/{pid}/cmdline").read_bytes():  # else a reused pid
                     mark.send(signal.SIGKILL)

@@ -37,7 +37,7 @@ from dfs.chunk.volumes.records import (
 )
 from dfs.clock import Deadline
 from dfs.ids import ChunkHandle
-from dfs.local.process import ProcessMark
+from dfs.local.process import ProcessIdentity
 from dfs.master.raft_state import MasterState
 from dfs.net.auth import ClusterKey
 from dfs.net.metrics_port import BadRequestError, read_request_head
@@ -157,9 +157,9 @@ def pid_file(data: bytes) -> None:
     A fuzzer that traces comparisons finds a boot ID and a start time within minutes, so a file can match a real
     process.
     """
-    mark = ProcessMark.load(_file("pid", data))
+    mark = ProcessIdentity.load(_file("pid", data))
     if mark is not None and mark.is_running:
-        assert mark == ProcessMark.of(mark.pid), "the wrong process was identified as a daemon"
+        assert mark == ProcessIdentity.of(mark.pid), "the wrong process was identified as a daemon"
 
 
 def secret(data: bytes) -> None:

@@ -19,7 +19,7 @@ from dfs.chaos.scenario import Action
 from dfs.config import ClusterConfig, load_config
 from dfs.errors import DfsError, InvalidArgument
 from dfs.local.ports import cluster_ini
-from dfs.local.process import ProcessMark
+from dfs.local.process import ProcessIdentity
 from dfs.testing.cluster import wait_until
 
 
@@ -140,14 +140,14 @@ def test_only_daemons_that_run_here_are_found(config: ClusterConfig) -> None:
 def test_paused_process_is_the_journaled_one(config: ClusterConfig, sleeper: subprocess.Popen[bytes]) -> None:
     """If the daemon is restarted between journaling and pausing, the new process must not be paused."""
     config.run_dir.mkdir(parents=True)
-    mark = ProcessMark.of(sleeper.pid)
+    mark = ProcessIdentity.of(sleeper.pid)
     assert mark is not None
     mark.save(config.run_dir / "c1.pid")
     (node,) = local_nodes(config)
     (step,) = node.injectors[Action.PAUSE].steps()
     with subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"]) as successor:
         try:
-            later = ProcessMark.of(successor.pid)
+            later = ProcessIdentity.of(successor.pid)
             assert later is not None
             later.save(config.run_dir / "c1.pid")
             node.injectors[Action.PAUSE].inject()

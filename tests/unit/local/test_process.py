@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dfs.local import process
-from dfs.local.process import ProcessMark, spawn
+from dfs.local.process import ProcessIdentity, spawn
 from dfs.log import FILE_VARIABLE
 from dfs.testing.cluster import wait_until
 
@@ -19,7 +19,7 @@ TIMEOUT_S = 20.0
 
 
 @pytest.fixture
-def daemon(tmp_path: Path) -> Iterator[ProcessMark]:
+def daemon(tmp_path: Path) -> Iterator[ProcessIdentity]:
     """A process started the way `dfs up` starts m1."""
     log = tmp_path / "m1.log"
     identity = spawn([sys.executable, "-c", "import time; time.sleep(60)"], {FILE_VARIABLE: str(log)}, log)
@@ -32,34 +32,34 @@ def daemon(tmp_path: Path) -> Iterator[ProcessMark]:
     assert identity.wait_exited(TIMEOUT_S)
 
 
-def test_pid_file_holds_only_the_pid_and_round_trips(daemon: ProcessMark, tmp_path: Path) -> None:
+def test_pid_file_holds_only_the_pid_and_round_trips(daemon: ProcessIdentity, tmp_path: Path) -> None:
     daemon.save(tmp_path / "m1.pid")
     assert (tmp_path / "m1.pid").read_text() == f"{daemon.pid}\n"
-    assert ProcessMark.load(tmp_path / "m1.pid") == daemon
+    assert ProcessIdentity.load(tmp_path / "m1.pid") == daemon
 
 
-def test_missing_pid_file_is_recreated(daemon: ProcessMark, tmp_path: Path) -> None:
-    assert ProcessMark.load(tmp_path / "m1.pid") == daemon
+def test_missing_pid_file_is_recreated(daemon: ProcessIdentity, tmp_path: Path) -> None:
+    assert ProcessIdentity.load(tmp_path / "m1.pid") == daemon
     assert (tmp_path / "m1.pid").exists()
-    assert ProcessMark.load(tmp_path / "m2.pid") is None
+    assert ProcessIdentity.load(tmp_path / "m2.pid") is None
     assert not (tmp_path / "m2.pid").exists()
 
 
-def test_daemon_is_found_without_its_directory(daemon: ProcessMark, tmp_path: Path) -> None:
+def test_daemon_is_found_without_its_directory(daemon: ProcessIdentity, tmp_path: Path) -> None:
     kept = tmp_path.with_name(f"{tmp_path.name}-kept")
     tmp_path.rename(kept)
     try:
-        assert ProcessMark.load(tmp_path / "m1.pid") == daemon
+        assert ProcessIdentity.load(tmp_path / "m1.pid") == daemon
         assert not tmp_path.exists()
     finally:
         kept.rename(tmp_path)
 
 
-def test_unrelated_pid_in_a_pid_file_is_ignored(daemon: ProcessMark, tmp_path: Path) -> None:
+def test_unrelated_pid_in_a_pid_file_is_ignored(daemon: ProcessIdentity, tmp_path: Path) -> None:
     daemon.save(tmp_path / "c1.pid")
     (tmp_path / "c1.pid").write_text(f"{os.getpid()}\n")
-    assert ProcessMark.load(tmp_path / "c1.pid") is None
+    assert ProcessIdentity.load(tmp_path / "c1.pid") is None
     (tmp_path / "c1.pid").write_text(f"{os.getpid()} 12345 {daemon.boot_id}\n")
-    unrelated = ProcessMark.load(tmp_path / "c1.pid")
+    unrelated = ProcessIdentity.load(tmp_path / "c1.pid")
     assert unrelated is not None
     assert not unrelated.is_running

@@ -53,7 +53,7 @@ def test_an_unlock_during_an_outage_is_sent_later(monkeypatch: pytest.MonkeyPatc
     holder, told = LockHolder(nobody, nobody, 1), list[object]()
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     requests = LockRequests(holder, nodes, lambda _: None, dict.fromkeys((k.Flush, k.Release), lambda *_: ()))
-    monkeypatch.setattr(holder, "_need_renewer", lambda: None)
+    monkeypatch.setattr(holder, "_start_renewer", lambda: None)
     monkeypatch.setattr(holder, "_change", lambda *_: m.LockReply())
     requests.handlers[k.SetLock](HEADER, k.SetLock(1, OWNER, 0, 9, k.EXCLUSIVE, 5, False, False))
 
@@ -64,7 +64,7 @@ def test_an_unlock_during_an_outage_is_sent_later(monkeypatch: pytest.MonkeyPatc
         patch.setattr(holder, "_change", fail)
         assert requests.handlers[k.SetLock](HEADER, k.SetLock(1, OWNER, 0, 9, k.UNLOCKED, 5, False, False)) == ()
     monkeypatch.setattr(holder, "_change", lambda build, _reply: told.append(build(nobody)))
-    holder._pay()
+    holder._send_deferred_unlock()
     assert [type(one) for one in told] == [m.UnlockFile]
 
 
