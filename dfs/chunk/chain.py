@@ -44,7 +44,10 @@ log = get_logger(__name__)
 
 
 class Upstream:
-    """The connection a chunk arrives on. Tracks unread payload bytes so that a rejected chunk can be skipped."""
+    """The connection on which a chunk arrives from the client or the previous server in the replication chain.
+
+    It tracks the unread payload bytes, so that a rejected chunk can be skipped.
+    """
 
     def __init__(self, channel: Channel, opening: Received) -> None:
         self.is_lost = False
@@ -56,7 +59,7 @@ class Upstream:
         self._channel = channel
 
     def next(self, downstream: Downstream | None) -> Received:
-        """Return the next message of the stream; raise as soon as a downstream server rejects the chunk."""
+        """Return the next message of the chunk write; raise as soon as a downstream server rejects the chunk."""
         stalled = Deadline.after(self.stall_s)
         if downstream is not None:
             while not self._channel.wait_readable(stalled.no_later_than(DOWNSTREAM_POLL_S)) and not stalled.has_passed:
@@ -74,7 +77,7 @@ class Upstream:
         return received
 
     def fill(self, buffer: memoryview) -> None:
-        """Fill `buffer` with the next bytes of the payload."""
+        """Fill `buffer` with the next bytes of the current message's payload."""
         try:
             self._channel.receive_into(buffer, Deadline.after(self.stall_s))
         except errors.DfsError:
@@ -99,12 +102,15 @@ class Upstream:
 
 
 class Downstream:
-    """The connection to the rest of the chain. A server failure raises `ChainBroken` with the address to exclude."""
+    """The connection to the next server in the replication chain.
+
+    If any downstream server fails, the methods raise `ChainBroken` with its address, which a retry should exclude.
+    """
 
     def __init__(
         self, peers: PeerConnections, opening: WriteRequest, timeout_s: float, data: Buffer | None = None
     ) -> None:
-        """Connect to the next server and send it the opening message, with `data` for a `StoreChunk`."""
+        """Connect to the next server and send the request that starts the write (with `data`, for `StoreChunk`)."""
         self._peers = peers
         self._address = opening.chain[0]
         self._share = len(opening.chain) / (len(opening.chain) + 1)
@@ -116,7 +122,10 @@ class Downstream:
         self._reply_deadline = self.deadline(timeout_s)
 
     def deadline(self, timeout_s: float) -> Deadline:
-        """Return a downstream deadline early enough for an error to reach a sender that waits `timeout_s`."""
+        """Return the deadline for downstream servers, early enough to report a timeout to the upstream sender.
+
+        `timeout_s` is how long that sender waits for the reply.
+        """
         return Deadline.after(timeout_s * self._share)
 
     @contextlib.contextmanager
@@ -130,7 +139,7 @@ class Downstream:
             if isinstance(error, m.REQUEST_ERRORS) or (isinstance(error, errors.ChainBroken) and failed):
                 raise
             failed = failed or self._address
-            text = f"chunk server {failed} failed in the chain: {error.message}"
+            text = f"chunk server {failed} failed in the replication chain: {error.message}"
             raise errors.ChainBroken(text, failed=failed) from None
 
     @property
@@ -146,7 +155,10 @@ class Downstream:
                 raise errors.ProtocolError(f"{self._address} acknowledged a chunk before it was complete")
 
     def announce(self, piece: m.WriteData, payload_size: int, deadline: Deadline) -> None:
-        """Send a message whose payload follows through `send_bytes`; raise if downstream has rejected the chunk."""
+        """Send a message header downstream; the caller then sends the payload with `send_bytes`.
+
+        Raise if a downstream server has already rejected the chunk.
+        """
         self.check()
         with self._attribute_failures():
             self._open.send(piece, deadline, payload_size=payload_size)
@@ -251,7 +263,7 @@ class ChunkTransfer:
         return m.StoreManyReply(self._store.server_id, (*here, *writers))
 
     def _write_batched(self, chunk: ReplicaReport, data: memoryview) -> ReplicaWriter | None:
-        """Write one chunk of a batch and return its unpublished writer, or None if the chunk is rejected."""
+        """Write one chunk of a `StoreMany` request; return its uncommitted `ReplicaWriter`, or None if rejected."""
         writer: ReplicaWriter | None = None
         try:
             writer = self._store.create(chunk.handle)
@@ -268,7 +280,7 @@ class ChunkTransfer:
 
     @contextlib.contextmanager
     def _attribute_disk_errors(self) -> Iterator[None]:
-        """Add this server's address to local disk errors, so that the writer excludes it when it retries."""
+        """Add this server's address to local disk errors, so that the client avoids this server when it retries."""
         try:
             yield
         except (errors.DiskFull, errors.DiskFailed) as error:
@@ -290,7 +302,7 @@ class ChunkTransfer:
     def _receive_data(
         self, upstream: Upstream, writer: ReplicaWriter, downstream: Downstream | None, buffer: memoryview
     ) -> m.FinishChunk:
-        """Store and forward all pieces, and return the message that ends the chunk."""
+        """Store and forward each data message of a chunk write, and return the final `FinishChunk` message."""
         while True:
             received = upstream.next(downstream)
             if isinstance(received.message, m.FinishChunk):
@@ -304,9 +316,9 @@ class ChunkTransfer:
         piece, size = received.message, received.payload_size
         if not isinstance(piece, m.WriteData):
             upstream.is_lost = True  # the rest of the stream cannot be parsed
-            raise errors.ProtocolError(f"unexpected {type(piece).__name__} in the middle of a chunk")
+            raise errors.ProtocolError(f"unexpected {type(piece).__name__} in the middle of a chunk write")
         if not 0 < size <= WRITE_PIECE_SIZE_MAX:
-            raise errors.LimitExceeded(f"write piece must be 1 to {WRITE_PIECE_SIZE_MAX} bytes, got {size}")
+            raise errors.LimitExceeded(f"a WriteData payload must be 1 to {WRITE_PIECE_SIZE_MAX} bytes, got {size}")
         if len(piece.checksums) != block_count(size) * CRC_SIZE:
             raise errors.InvalidArgument(f"{len(piece.checksums)} bytes of checksums do not cover {size} bytes of data")
         if downstream is not None:
@@ -328,12 +340,14 @@ def _sender_timeout_s(received: Received) -> float:
 
 
 def check_chain(opening: WriteRequest, own_address: str, chain_max: int) -> None:
-    """Raise if the chain in `opening` is too long or lists a server twice."""
+    """Raise if the replication chain in the write request `opening` is too long or lists a server twice."""
     addresses = (own_address, *opening.chain)
     if len(addresses) > chain_max:
-        raise errors.LimitExceeded(f"a chain of {len(addresses)} servers exceeds the limit of {chain_max}")
+        raise errors.LimitExceeded(f"a replication chain of {len(addresses)} servers exceeds the limit of {chain_max}")
     if len(set(addresses)) != len(addresses):
-        raise errors.InvalidArgument(f"chunk {id_text(opening.handle)}: duplicate server in chain {addresses}")
+        raise errors.InvalidArgument(
+            f"chunk {id_text(opening.handle)}: duplicate server in replication chain {addresses}"
+        )
 
 
 IDLE_MAX = 16  # idle connections kept to one peer
@@ -342,7 +356,7 @@ CONNECT_TIMEOUT_S = 5.0  # a peer with a slower handshake is treated as down, an
 
 
 class PeerConnections:
-    """A pool of idle connections by peer address. `take` one, and `give` it back between requests."""
+    """A pool of idle connections to other chunk servers, by address. `take` borrows one and `give` returns it."""
 
     def __init__(self, key: ClusterKey) -> None:
         self._key = key

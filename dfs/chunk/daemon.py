@@ -161,7 +161,7 @@ def serve(
 
 
 def _open_local_socket(server_id: ServerId) -> LocalListener | None:
-    """Open the Unix socket for local reads. On failure return None; local clients then read over TCP."""
+    """Open the Unix socket for short-circuit local reads. On failure return None; clients then read over TCP."""
     try:
         return LocalListener.open(server_id)
     except ConfigError as error:

@@ -47,7 +47,10 @@ class OpenFile:
 
 
 class OpenReplica(OpenFile):
-    """An open replica that is stored in its own file (implements dfs.chunk.replicas.ReplicaReader)."""
+    """An open replica that has a file to itself, unlike small replicas, which share files.
+
+    Implements dfs.chunk.replicas.ReplicaReader.
+    """
 
     __slots__ = ("_cache", "data", "edges", "footer", "is_shared", "start")
 
@@ -71,7 +74,10 @@ FileT = TypeVar("FileT", bound=OpenFile)
 
 
 class DescriptorCache(Generic[FileT]):
-    """An LRU cache of open files by chunk handle or volume number. An evicted file stays open until released."""
+    """An LRU cache of open replica files. An evicted file stays open until its last reader releases it.
+
+    The key is a chunk handle, or the number of a volume (a file that packs many small replicas).
+    """
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max

@@ -66,7 +66,10 @@ class CachedSpaceProbe:
 
 
 class Disk:
-    """A data directory in use. Thread-safe. `on_failed` is called at most once, with no lock held."""
+    """One data directory of a running chunk server, with its health and free space. Thread-safe.
+
+    `on_failed` is called at most once, with no lock held.
+    """
 
     def __init__(
         self,
@@ -174,17 +177,20 @@ class Disk:
                     path.unlink()
 
     def is_usable(self) -> bool:
-        """Return whether the disk is healthy and its path is still the claimed directory, so that writing is safe."""
+        """Return whether the disk is safe to write: not failed, and not unmounted or replaced since startup."""
         self.check_mounted()
         return not self._failure
 
     def check_mounted(self) -> None:
-        """Mark the disk failed if its directory was unmounted, replaced or removed since it was claimed."""
+        """Mark the disk failed if its data directory was unmounted, replaced or removed since startup."""
         if not self._failure and self._stat_identity() != self._identity:
             self.fail(f"data directory {self.path} vanished or was replaced while in use")
 
     def check_returned(self, disks: Iterable[Disk]) -> None:
-        """Raise `ConfigError` if a restart with `disks` would reject this directory. May raise `OSError`."""
+        """Check a data directory that has become available again, before the server restarts to use it.
+
+        Raise `ConfigError` if startup would reject it alongside `disks`. May raise `OSError`.
+        """
         check_returned(self.path, [disk._claimed for disk in disks])
 
     def _stat_identity(self) -> tuple[int, int] | None:
@@ -212,25 +218,28 @@ class Disk:
         return Space(whole.capacity, 0 if is_full else max(0, whole.free - self._reserve))
 
     def check_space(self, size: int) -> None:
-        """Raise `DiskFull` if `size` more bytes would use the reserve, or `DiskFailed` if the disk has failed."""
+        """Raise `DiskFull` if writing `size` bytes would leave less than `disk_reserve` free.
+
+        Raise `DiskFailed` if the disk has failed.
+        """
         free = self.space().free
         if self._failure:
             raise DiskFailed(f"disk {self.path} is marked failed: {self._failure}")
         if free < size:
             raise DiskFull(
-                f"disk {self.path} has only {free} bytes free above its reserve of {self._reserve} bytes; "
+                f"disk {self.path} has only {free} bytes free above its disk_reserve of {self._reserve} bytes; "
                 "retry on another server"
             )
 
     def check_free(self, size: int) -> None:
-        """Raise `DiskFull` if `size` bytes do not fit even with the reserve. May raise `OSError`."""
+        """Raise `DiskFull` if `size` bytes do not fit even when `disk_reserve` is used. May raise `OSError`."""
         if (free := self._probe(self.path).free) < size:
             raise DiskFull(f"disk {self.path} has {free} free bytes, {size} are needed; free up space on it")
 
     def report(self) -> DiskReport:
         space = self.space()
         state = "failed" if self._failure else "ok" if space.free else "full"
-        reason = self._failure or ("" if space.free else f"less than the reserve of {self._reserve} bytes is free")
+        reason = self._failure or ("" if space.free else f"less than disk_reserve ({self._reserve} bytes) is free")
         kept = self.damaged.usage
         return DiskReport(
             str(self.path), space.capacity, space.free, self.chunk_count, state, reason, kept.count, kept.size
@@ -294,7 +303,10 @@ class Disk:
         return None
 
     def read_footer(self, path: Path, handle: ChunkHandle) -> tuple[Footer, os.stat_result]:
-        """Open a replica file and return its verified footer and status; raise like `decode_footer`, or `OSError`."""
+        """Open a replica file and return its verified footer and its fstat result.
+
+        Raise like `decode_footer`, or `OSError`.
+        """
         with opened_fd(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK) as fd:
             return read_open_footer(fd, handle)
 
@@ -330,7 +342,10 @@ class Disk:
 
 
 def read_open_footer(fd: int, handle: ChunkHandle) -> tuple[Footer, os.stat_result]:
-    """Return the verified footer and the status of an open replica; raise like `decode_footer`, or `OSError`."""
+    """Return the verified footer and the fstat result of an open replica file.
+
+    Raise like `decode_footer`, or `OSError`.
+    """
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode) or status.st_size <= TRAILER_SIZE:
         raise ChunkCorrupt(f"the file of replica {id_text(handle)} ({status.st_size} bytes) is not a sealed replica")
@@ -356,7 +371,7 @@ QUARANTINE_SHARE_MAX = 0.05  # fraction of the disk's capacity; the effective li
 
 @dataclass(frozen=True, slots=True)
 class QuarantineUsage:
-    """The number and total size of the files in a quarantine."""
+    """The number and total size of the corrupt files in a disk's quarantine directory."""
 
     count: int
     size: int
@@ -385,7 +400,10 @@ class Quarantine:
         self._seen_s: dict[str, float] = {}  # by file name
 
     def take(self, path: Path, now_s: float, capacity: int) -> Path:
-        """Move a file here and return its new path. `now_s` is monotonic time; `capacity` is the disk's, in bytes."""
+        """Move a corrupt file into the quarantine directory and return its new path.
+
+        `now_s` is monotonic time, and `capacity` is the size of the disk in bytes.
+        """
         with self._lock:
             self.directory.mkdir(mode=0o700, exist_ok=True)
             number = 0
@@ -401,9 +419,9 @@ class Quarantine:
         return target
 
     def clean(self, now_s: float, capacity: int) -> None:
-        """Keep the newest files that fit the limits and remove the rest. `now_s` is monotonic time.
+        """Keep the newest quarantined files within the age, count and size limits, and remove the rest.
 
-        The newest file is exempt from the size limit.
+        `now_s` is monotonic time. The newest file is exempt from the size limit.
         """
         size_max, count_max = _size_max(capacity), QUARANTINE_FILES_MAX
         kept_count = kept_size = gone = 0
@@ -465,7 +483,7 @@ class Ballast:
         self._path: Path = disk.path / BALLAST_NAME
 
     def release(self) -> bool:
-        """Shrink the ballast by STEP_SIZE. Return whether any space was released."""
+        """Free disk space by shrinking the preallocated ballast file by STEP_SIZE; return whether any was freed."""
         try:
             size = self._path.stat().st_size
             if not size:
@@ -479,7 +497,7 @@ class Ballast:
         return True
 
     def restore(self) -> None:
-        """Grow the ballast back to its full size if the disk has enough space above its reserve."""
+        """Grow the ballast file (space set aside for deletions) back to full size, if the disk has enough space."""
         try:
             size = self._path.stat().st_size if self._path.exists() else 0
             if size >= BALLAST_SIZE or self._disk.space().free < BALLAST_SIZE or not self._disk.is_usable():

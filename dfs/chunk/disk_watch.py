@@ -29,7 +29,7 @@ log = get_logger(__name__)
 
 
 class DiskMonitor:
-    """Probes all disks in turn. `run` is the thread's main loop; `run_once` performs one round."""
+    """Probes the health of each disk. `run` is the thread's main loop; `run_once` probes every disk once."""
 
     def __init__(
         self,
@@ -49,7 +49,10 @@ class DiskMonitor:
         self._batches = 0
 
     def wait_ms(self) -> int:
-        """Return the probe latency of the slowest healthy disk. A hung probe counts with its elapsed time."""
+        """Return the latency of a test write and fsync on the slowest healthy disk, in milliseconds.
+
+        A test write that is still blocked counts with its elapsed time.
+        """
         slowest_s = 0.0
         for disk, waits_s in self._waits_s.items():
             seen_s = list(waits_s)

@@ -20,7 +20,10 @@ BATCH_ITEMS_MAX = 128  # submissions per commit; at four buffers each, they fit 
 
 
 class _Waiting(Generic[T]):
-    """A queued submission. Empty `items` denotes a pause, which takes the leader role without committing."""
+    """A thread that waits for a group commit of its `items`.
+
+    Empty `items` denotes a pause: the thread takes its turn as the committing thread, but commits nothing.
+    """
 
     __slots__ = ("error", "is_done", "items", "size", "wake")
 
@@ -35,7 +38,8 @@ class _Waiting(Generic[T]):
 class GroupCommit(Generic[T]):
     """Passes batches of items to `commit`, one batch at a time, in arrival order. Thread-safe.
 
-    A new batch leader is at the head of the queue. When there is no leader, the queue is empty.
+    One of the waiting threads, the batch leader, commits for the others. A new batch leader is at the head of the
+    queue. When there is none, the queue is empty.
     """
 
     def __init__(self, commit: Callable[[list[T]], None], *, batch_size_max: int) -> None:
@@ -68,7 +72,7 @@ class GroupCommit(Generic[T]):
             self._hand_off([], None)
 
     def _wait(self, waiting: _Waiting[T]) -> None:
-        """Enqueue `waiting` and block until it is committed or becomes the batch leader."""
+        """Enqueue `waiting` and block until another thread has committed it, or this thread must run the commit."""
         with self._lock:
             self._queue.append(waiting)
             if not self._has_leader:
@@ -79,7 +83,7 @@ class GroupCommit(Generic[T]):
         wake.acquire()
 
     def _commit_batch(self) -> None:
-        """As the batch leader, commit the caller's items and those queued after them, then hand over."""
+        """Commit this thread's items and those queued after them, then let the next waiting thread commit."""
         with self._lock:
             batch = self._take_batch()
         error: DfsError | None = InternalError("a commit ended without a result; this is a bug in dfs")
@@ -103,7 +107,7 @@ class GroupCommit(Generic[T]):
         return batch
 
     def _hand_off(self, batch: list[_Waiting[T]], error: DfsError | None) -> None:
-        """Wake the next leader first, to keep the disk busy, then deliver the result to the batch."""
+        """Wake the thread that commits next, to keep the disk busy, then the threads of the finished batch."""
         with self._lock:
             following = self._queue[0] if self._queue else None
             self._has_leader = following is not None

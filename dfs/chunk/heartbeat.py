@@ -1,4 +1,6 @@
-"""Communication with the leader: registration, heartbeats, full chunk reports and the orders in the replies.
+"""A chunk server's messages to the leader master: registration, heartbeats and full replica reports.
+
+The leader's replies carry orders to copy or delete replicas.
 
 One thread sends all of these messages, in order. A replica change stays queued until a heartbeat that carries it is
 acknowledged. A full report lists the replicas after it starts, so a later heartbeat carries any concurrent change.
@@ -71,7 +73,7 @@ class Heartbeats:
     def run(self, stop: threading.Event) -> None:
         """Send heartbeats until `stop` is set. The caller that sets `stop` must also call `wake`.
 
-        Heartbeats are sent early while no leader is known or the copy queue is running low.
+        Heartbeats are sent early while no leader is known or few re-replication orders remain queued.
         """
         pause_s = 0.0
         while not self._wait_for_next_beat(stop, pause_s):
@@ -84,7 +86,7 @@ class Heartbeats:
             pause_s = max(0.0, pause_s - (self.clock.monotonic() - begun_s))
 
     def wake(self) -> None:
-        """Request an early heartbeat, because copies have finished and the leader may have more to assign."""
+        """Request an early heartbeat, because replica copies have finished and the leader may have more to assign."""
         self._wake_early.set()
 
     def _wait_for_next_beat(self, stop: threading.Event, pause_s: float) -> bool:
@@ -116,7 +118,7 @@ class Heartbeats:
         return self.interval_s
 
     def _heartbeat(self) -> tuple[m.HeartbeatReply, bool]:
-        """Send one heartbeat. Return the reply and whether all pending changes fit in the heartbeat."""
+        """Send one heartbeat. Return the reply, and whether all added and removed replicas fit in the message."""
         disks, space = self.store.disks(), self.store.space()
         copies = self.replicator.queue.status()  # read first: a copy that finishes in between appears in both lists
         batch = self.store.changes.batch(self.changes_max)
@@ -195,7 +197,7 @@ class Heartbeats:
         return pause_s
 
     def _report(self) -> None:
-        """Send a full report. If any page fails, the whole report must be sent again."""
+        """Send the leader the full list of this server's replicas, in pages. If a page fails, all must be resent."""
         self._report_id += 1
         self.store.changes.report_begins()
         try:

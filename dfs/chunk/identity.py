@@ -65,8 +65,8 @@ _FIELDS: msgspec.json.Decoder[dict[str, msgspec.Raw]] = msgspec.json.Decoder(dic
 class DataDirectory:
     """The state of a data directory at startup.
 
-    `lock_fd` is open while this process owns the directory. `failure` is the reason it is unusable, if any. `fields`
-    holds every field of `server.json`, including those added by a newer version.
+    `lock_fd` is open while this process owns the directory. `failure` is the reason why the directory is unusable, if
+    any. `fields` holds every field of `server.json`, including those added by a newer version.
     """
 
     path: Path
@@ -94,8 +94,8 @@ class DataDirectory:
 def claim(paths: Sequence[Path], cluster: str) -> tuple[ServerId, list[DataDirectory]]:
     """Lock the data directories, and return the server ID and all directories, including failed ones.
 
-    If no directory has an identity, generate a new server ID. Raise `ConfigError` on a conflict, or `DiskFailed` if no
-    directory is usable.
+    If no directory has a `server.json`, generate a new server ID. Raise `ConfigError` on a conflict, or `DiskFailed` if
+    no directory is usable.
     """
     directories: list[DataDirectory] = []
     try:
@@ -120,7 +120,9 @@ def claim(paths: Sequence[Path], cluster: str) -> tuple[ServerId, list[DataDirec
 
 
 def check_returned(path: Path, directories: Sequence[DataDirectory]) -> None:
-    """Raise `ConfigError` if `claim` would reject `path` alongside `directories`. May raise `OSError`.
+    """Check a data directory that has become available again, before the server restarts to use it.
+
+    Raise `ConfigError` if startup would reject `path` alongside `directories`. May raise `OSError`.
 
     The directory is not locked, because this process may already hold its lock.
     """
@@ -236,7 +238,10 @@ def _common_server_id(directories: Sequence[DataDirectory], cluster: str) -> Ser
 
 
 def _refuse_copy(found: DataDirectory) -> None:
-    """Raise `ConfigError` for a copied directory without a `moved-here` file: the original may have newer chunks."""
+    """Raise `ConfigError` if a data directory is a copy, because the original may have newer chunks.
+
+    An operator overrides this check by creating the file `moved-here` in the directory.
+    """
     if found.identity is None or not found.lock or found.lock in found.identity.locks or not found.identity.locks:
         return
     if not found.is_declared_moved:
@@ -249,7 +254,7 @@ def _refuse_copy(found: DataDirectory) -> None:
 
 
 def _check_new_directory(found: DataDirectory, known: set[str], *, is_new_server: bool) -> None:
-    """Accept a directory without an identity as a new disk, or mark it failed if its disk may be unmounted."""
+    """Accept a directory without `server.json` as a new disk, or mark it failed if its disk may be unmounted."""
     path = found.path
     if not found.exists:
         if not is_new_server:
@@ -270,9 +275,9 @@ def _check_new_directory(found: DataDirectory, known: set[str], *, is_new_server
 
 
 def _write_identities(directories: Sequence[DataDirectory], server_id: ServerId, cluster: str, known: set[str]) -> None:
-    """Write the identity to new directories first, then write the extended path list to all directories.
+    """Write `server.json` to new data directories first, then add their paths to `server.json` in all the others.
 
-    A new path is not recorded elsewhere until it has its own identity, so it still counts as new after a crash.
+    A new path is not recorded elsewhere until it has its own `server.json`, so it still counts as new after a crash.
     """
     usable = [found for found in directories if not found.failure]
     here = sorted({found.lock for found in usable if found.lock})
@@ -311,7 +316,10 @@ def _write_identity(found: DataDirectory, identity: Identity) -> None:
 
 
 def _mark_tails(path: Path) -> None:
-    """Flag the open tails of a copied data directory, because their originals may have more records."""
+    """Create a `.copy` marker for each unsealed record append chunk (tail) in a copied data directory.
+
+    The original of such a chunk may have received more records since the copy was made.
+    """
     for tail in (path / TAIL_DIRECTORY).glob(f"*{TAIL_SUFFIX}"):
         tail.with_suffix(COPY_SUFFIX).touch(mode=0o600)
 

@@ -35,7 +35,7 @@ class Footer:
 
 
 def file_size(length: int) -> int:
-    """Return the size of a replica file that holds `length` bytes of data."""
+    """Return the size of a replica file that holds `length` bytes of data, including checksums and trailer."""
     return length + block_count(length) * CRC_SIZE + TRAILER_SIZE
 
 

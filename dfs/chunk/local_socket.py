@@ -1,8 +1,8 @@
 """Short-circuit local reads: pass replica file descriptors to clients on this machine over a Unix socket.
 
 The client verifies every block, as it does over TCP. A sealed chunk is immutable, so the descriptor stays valid after
-the replica is deleted; the space is freed when the client closes it. Descriptors of volumes are never passed, because a
-volume also contains other replicas.
+the replica is deleted; the space is freed when the client closes it. No descriptor is passed for a small replica,
+because its file (a volume) also contains other replicas.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class LocalSocketService:
         reads: Slots,
         meter: ChunkMeter,
     ) -> None:
-        """`check_token` raises if a token lacks the required rights. `reads` limits concurrent reads."""
+        """`check_token` raises if an access token lacks the required rights. `reads` limits concurrent reads."""
         self._store = store
         self._check_token = check_token
         self._reads = reads

@@ -1,6 +1,6 @@
 """The Prometheus metrics of a chunk server (docs/reference/metrics.md).
 
-The disk, scrub and copy metrics come from the last acknowledged heartbeat.
+The disk, scrub and re-replication metrics come from the last acknowledged heartbeat.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """The capacity and free space of one or more disks, in bytes. `free` excludes the reserve."""
+    """The capacity and free space of one or more disks, in bytes. `free` excludes the `disk_reserve` setting."""
 
     capacity: int
     free: int
@@ -56,7 +56,7 @@ SpaceProbe = Callable[[Path], Space]  # space of a data directory, including the
 
 
 class ReplicaWriter(Protocol):
-    """A replica being written, invisible until `publish`. Not thread-safe."""
+    """A replica being written. Readers cannot see it until `publish` commits it. Not thread-safe."""
 
     def write(self, data: memoryview, checksums: Buffer) -> None:
         """Verify `data` against `checksums` and append it. Only the last block of a chunk may be partial.
@@ -68,13 +68,13 @@ class ReplicaWriter(Protocol):
         """Raise `ChunkCorrupt` or `InvalidArgument` unless the data written has this length and CRC."""
 
     def publish(self) -> Replica:
-        """Make the replica durable and visible, and record it in the store's `changes`.
+        """Make the replica durable and readable, and queue it for the next heartbeat.
 
         Call `check` first. On `DiskFull` or `DiskFailed`, the replica is discarded.
         """
 
     def discard(self) -> None:
-        """Remove all data of an unpublished replica. A no-op after `publish`."""
+        """Remove all data of an incomplete replica. A no-op after `publish` has committed it."""
 
 
 class ReplicaReader(Protocol):
@@ -102,17 +102,17 @@ class ChunkStore(Protocol):
         """Start writing a new replica. Raise `ChunkExists`, `DiskFull`, `DiskFailed` or `Overloaded`."""
 
     def publish(self, writers: Sequence[ReplicaWriter]) -> None:
-        """Publish several replicas. Small replicas on the same disk share one fsync.
+        """Make several written replicas durable and readable. Small replicas on the same disk share one fsync.
 
         Raise like `ReplicaWriter.publish`. Some replicas may be published by then; the caller must discard the rest.
         """
 
     def adopt(self, path: Path, footer: Footer, *, is_full: bool = False) -> bool:
-        """Convert a file that starts with a replica's data into that replica in place, dropping any trailing bytes.
+        """Turn an existing file into a replica without copying its data, and drop any bytes after the data.
 
-        Return False and change nothing if the store would not keep this replica in this file; the caller must then copy
-        the data. With `is_full` (there was no space for a copy), a replica of any size is accepted. Raise
-        `ChunkExists`, `DiskFull` or `DiskFailed`; after any failure, the file still contains the data.
+        Return False and change nothing if the store cannot keep the replica in this file; the caller must then copy the
+        data. With `is_full` (there was no space for a copy), a replica of any size is accepted. Raise `ChunkExists`,
+        `DiskFull` or `DiskFailed`; after any failure, the file still contains the data.
         """
 
     def open(self, handle: ChunkHandle) -> ReplicaReader:
@@ -124,7 +124,7 @@ class ChunkStore(Protocol):
         """Return the handles of all stored replicas in ascending order."""
 
     def delete(self, handle: ChunkHandle) -> bool:
-        """Delete a replica and return whether it existed. It is reported as removed in either case.
+        """Delete a replica and return whether it existed. The leader is notified of the removal in either case.
 
         Raise `DiskFull`, `DiskFailed` or `Overloaded` if the deletion cannot be made durable; the replica then remains.
         """
@@ -189,7 +189,10 @@ def ranges_size(handle: ChunkHandle, offsets: Sequence[int], lengths: Sequence[i
 
 
 def read_ranges(opened: ReplicaReader, offsets: Sequence[int], lengths: Sequence[int]) -> tuple[Buffer, bytes, bytes]:
-    """Read ranges and return (data, checksums, edges) for ReadRangesReply; raise `InvalidArgument` or `DiskFailed`."""
+    """Read byte ranges of a replica and return the (data, checksums, edges) fields of a `ReadRangesReply`.
+
+    Raise `InvalidArgument` or `DiskFailed`.
+    """
     if len(offsets) == 1:
         return _read_range(opened, offsets[0], lengths[0])
     data, checksums, edges = bytearray(), bytearray(), bytearray()
@@ -261,7 +264,10 @@ class ChangeBatch:
 
 
 class ReplicaChanges:
-    """The queue of unacknowledged replica changes. Any thread may add; one thread sends and acknowledges batches."""
+    """The added and removed replicas that the leader has not yet acknowledged in a heartbeat reply.
+
+    Any thread may add changes; one thread sends and acknowledges batches.
+    """
 
     def __init__(self, changes_max: int = CHANGES_MAX) -> None:
         self._changes_max = changes_max
@@ -276,7 +282,7 @@ class ReplicaChanges:
         self._record(replica.handle, replica)
 
     def found_corrupt(self, handle: ChunkHandle) -> None:
-        """Mark a replica as corrupt or missing, so that its upcoming removal is not reported as a deletion."""
+        """Mark a replica as corrupt or missing, so that the leader can tell its removal from an ordered deletion."""
         with self._lock:
             if len(self._suspect) < self._changes_max:
                 self._suspect.add(handle)
@@ -306,14 +312,14 @@ class ReplicaChanges:
                     self._corrupt_count += 1
 
     def batch(self, limit: int) -> ChangeBatch:
-        """Return the oldest `limit` changes. They stay queued until they are acknowledged."""
+        """Return the oldest `limit` replica changes. They stay queued until the leader acknowledges them."""
         with self._lock:
             entries = tuple(islice(self._pending.items(), limit))
             corrupt = tuple(handle for handle, _ in entries if handle in self._corrupt) if self._corrupt else ()
             return ChangeBatch(entries, corrupt)
 
     def acknowledge(self, batch: ChangeBatch) -> None:
-        """Drop the changes in `batch`, except for replicas that have changed again since."""
+        """Drop the replica changes that the leader has acknowledged, unless the replica has changed again since."""
         with self._lock:
             for handle, replica in batch.entries:
                 if handle in self._pending and self._pending[handle] is replica:
@@ -321,17 +327,20 @@ class ReplicaChanges:
                     self._corrupt.discard(handle)
 
     def must_report(self) -> bool:
-        """Return whether a full report is needed because the queue overflowed or a report failed."""
+        """Return whether the leader needs the full replica list: the change queue overflowed or a report failed."""
         with self._lock:
             return self._must_report
 
     def report_begins(self) -> None:
-        """Clear the full-report flag. Call this before listing the replicas, so that a later overflow sets it again."""
+        """Clear the flag that requests a full replica report to the leader.
+
+        Call this before listing the replicas, so that a later overflow of the change queue sets the flag again.
+        """
         with self._lock:
             self._must_report = False
 
     def report_failed(self) -> None:
-        """Set the full-report flag again after a report was not completely acknowledged."""
+        """Request another full replica report, because the leader did not acknowledge all of the last one."""
         with self._lock:
             self._must_report = True
 

@@ -42,7 +42,10 @@ log = get_logger(__name__)
 
 
 class Replicator:
-    """Executes copy orders. `run` is the main loop of each of the `COPY_WORKERS` threads; `run_once` is for tests."""
+    """Copies chunks from other chunk servers as ordered by the leader.
+
+    `run` is the main loop of each of the `COPY_WORKERS` threads; `run_once` is for tests.
+    """
 
     def __init__(
         self,
@@ -63,7 +66,7 @@ class Replicator:
         self._closing = threading.Event()
 
     def limit_rate(self, rate_max: int) -> None:
-        """Limit non-urgent copies to `rate_max` bytes per second; 0 is unlimited."""
+        """Limit non-urgent re-replication to `rate_max` bytes per second; 0 is unlimited."""
         with self._lock:
             if rate_max != self._bucket.rate:
                 self._bucket.set_rate(rate_max, SYSTEM_CLOCK.monotonic())
@@ -71,7 +74,7 @@ class Replicator:
     # --- threads ------------------------------------------------------------------------------------------
 
     def run_once(self) -> int:
-        """Execute all queued copy orders, and return the number of chunks copied."""
+        """Execute all queued orders to copy a chunk from another server, and return the number of chunks copied."""
         count = 0
         while not self._closing.is_set() and (job := self.queue.take()) is not None:
             count += self._perform(job)
@@ -95,7 +98,7 @@ class Replicator:
     # --- one order ----------------------------------------------------------------------------------------
 
     def _perform(self, job: CopyJob) -> bool:
-        """Execute one copy order and record its result. Return whether a chunk was copied."""
+        """Copy one chunk from another server and record the result. Return whether the chunk was copied."""
         order = job.order
         try:
             was_copied = self._copy(job)
@@ -115,7 +118,7 @@ class Replicator:
         if self._is_held(order):
             return False
         reasons: list[str] = []
-        last: errors.DfsError = errors.ChunkNotFound("the copy order lists no source other than this server")
+        last: errors.DfsError = errors.ChunkNotFound("the re-replication order lists no source but this server")
         for source in order.sources[:SOURCES_MAX]:
             if source == self._own_address:
                 continue
@@ -139,7 +142,10 @@ class Replicator:
         raise type(last)("; ".join(reasons) or last.message)
 
     def _is_held(self, order: CopyReplica) -> bool:
-        """Return whether the chunk is already stored, and report it again if so. Raise if its length or CRC differs."""
+        """Return whether this server already has the chunk to be copied, and if so report it to the leader again.
+
+        Raise `ChunkExists` if the local replica has a different length or CRC.
+        """
         held = self._store.replica(order.handle)
         if held is None:
             return False
@@ -179,7 +185,7 @@ class Replicator:
     # --- one source ---------------------------------------------------------------------------------------
 
     def _fetch(self, source: str, job: CopyJob, writer: ReplicaWriter) -> None:
-        """Read the whole chunk from one source into `writer`."""
+        """Read the whole chunk from one source chunk server into `writer`."""
         length = job.order.length
         buffer = memoryview(bytearray(min(PIECE_SIZE, length)))
         with self._channel(source) as channel:
@@ -230,7 +236,7 @@ class Replicator:
             )
         if received.payload_size != len(piece) or len(reply.checksums) != block_count(len(piece)) * CRC_SIZE:
             raise errors.ProtocolError(
-                f"{channel.address} answered a read of {len(piece)} bytes with {received.payload_size}"
+                f"{channel.address} answered a read of {len(piece)} bytes with {received.payload_size} bytes"
             )
         channel.receive_into(piece, deadline)
         with _wrap_store_errors():
@@ -238,7 +244,7 @@ class Replicator:
 
     @contextlib.contextmanager
     def _channel(self, source: str) -> Iterator[Channel]:
-        """Borrow a connection. It returns to the pool only if the block completes without an error."""
+        """Borrow a pooled connection to a chunk server. It is reused only if the `with` block raises no error."""
         channel = self._peers.take(source, Deadline.after(STALL_S))
         with self._lock:
             self._channels.add(channel)
@@ -257,7 +263,7 @@ class Replicator:
                 channel.close()
 
     def _request_verification(self, source: str, order: CopyReplica) -> None:
-        """Ask a source to verify its replica. If it is corrupt, the source quarantines it and informs the leader."""
+        """Ask a source server to verify its replica. If it is corrupt, that server quarantines and reports it."""
         deadline = Deadline.after(VERIFY_TIMEOUT_S)
         try:
             with self._channel(source) as channel:
@@ -270,7 +276,7 @@ class Replicator:
 
 
 class _NotStoredError(Exception):
-    """This server could not store the copy, so trying another source would not help."""
+    """This server could not store the fetched chunk, so trying another source server would not help."""
 
     def __init__(self, error: errors.DfsError) -> None:
         super().__init__(error.message)
@@ -279,7 +285,7 @@ class _NotStoredError(Exception):
 
 @contextlib.contextmanager
 def _wrap_store_errors() -> Iterator[None]:
-    """Wrap local store errors, to distinguish them from errors of the same type sent by a source."""
+    """Wrap errors of the local chunk store, to distinguish them from the same errors sent by a source server."""
     try:
         yield
     except errors.ChunkCorrupt:
@@ -301,9 +307,10 @@ FAILURE_TEXT_MAX = 500  # maximum characters in a failure reason
 
 @dataclass(slots=True, eq=False)
 class CopyJob:
-    """A copy order and its state. `is_urgent` and `is_cancelled` may change while the copy runs.
+    """An order from the leader to copy a chunk to this server, and its progress.
 
-    `is_fetched` means that all data has arrived and only the fsync remains, so another transfer can start.
+    `is_urgent` and `is_cancelled` may change while the copy runs. `is_fetched` means that all data has arrived and only
+    the fsync remains, so another transfer can start.
     """
 
     order: CopyReplica
@@ -318,14 +325,14 @@ class CopyJob:
 
 @dataclass(frozen=True, slots=True)
 class CopyStatus:
-    """The copy state for a heartbeat: queued and running copies, and unacknowledged failures."""
+    """The re-replication status for a heartbeat: queued and running chunk copies, and unacknowledged failures."""
 
     copying: tuple[ChunkHandle, ...]
     failures: tuple[CopyFailure, ...]
 
 
 class CopyQueue:
-    """A queue of at most `COPIES_WAITING_MAX` copy orders, one per chunk. Thread-safe."""
+    """A queue of at most `COPIES_WAITING_MAX` re-replication orders from the leader, one per chunk. Thread-safe."""
 
     def __init__(self, is_serving_clients: Callable[[], bool] = lambda: False) -> None:
         """`is_serving_clients` returns whether non-urgent copies should currently yield to client I/O."""
@@ -340,7 +347,7 @@ class CopyQueue:
     # --- the leader's side --------------------------------------------------------------------------------
 
     def add(self, orders: Iterable[CopyReplica]) -> None:
-        """Enqueue copy orders. A repeated order only refreshes the sources and token of the queued one."""
+        """Enqueue orders to copy chunks. A repeated order only updates the source servers and the access token."""
         with self._changed:
             for order in orders:
                 self._add(order)
@@ -369,7 +376,7 @@ class CopyQueue:
             log.debug("copy_not_taken", handle=order.handle, waiting=len(self._waiting))  # the leader resends it
 
     def _evict_for(self, order: CopyReplica) -> bool:
-        """Evict the newest non-urgent order in favour of an urgent one. Return whether an order was evicted."""
+        """Drop the newest queued non-urgent chunk copy to make room for an urgent one; return whether one existed."""
         ordinary = [job for job in self._waiting.values() if not job.is_urgent]
         if not order.is_urgent or not ordinary:
             return False
@@ -395,7 +402,7 @@ class CopyQueue:
             )
 
     def acknowledge(self, failures: Iterable[CopyFailure]) -> None:
-        """Drop the failures that the leader has acknowledged, unless a newer failure has replaced them."""
+        """Drop the copy failures that the leader has acknowledged, unless a newer failure has replaced them."""
         with self._changed:
             for failure in failures:
                 if self._failures.get(failure.handle) is failure:
@@ -408,7 +415,7 @@ class CopyQueue:
     # --- the workers' side --------------------------------------------------------------------------------
 
     def take(self, wait_s: float = 0.0) -> CopyJob | None:
-        """Return the next job, or None after waiting up to `wait_s`. The job counts as running until `done`."""
+        """Return the next chunk copy to run, or None after waiting up to `wait_s`. Call `done` when it ends."""
         with self._changed:
             job = self._next()
             if job is None and wait_s and not self._is_closed:
@@ -438,14 +445,14 @@ class CopyQueue:
         return found
 
     def fetched(self, job: CopyJob) -> None:
-        """Record that all data of a job has arrived, so that another large transfer can start during its fsync."""
+        """Record that all data of a chunk copy has arrived, so that another large copy can start during its fsync."""
         with self._changed:
             job.is_fetched = True
             if job.is_large:
                 self._changed.notify_all()
 
     def done(self, job: CopyJob, code: str = "", text: str = "") -> None:
-        """Record that a job has finished. A non-empty `code` means that it failed."""
+        """Record that a chunk copy has finished. `code` is the error code, or empty on success."""
         with self._changed:
             del self._running[job.order.handle]
             if code:

@@ -89,7 +89,7 @@ class Scrubber:
         self._save()
 
     def due_in_s(self) -> float:
-        """Return the seconds until a pass should start or resume, or 0.0 if it is due."""
+        """Return the seconds until a scrub pass should start or resume, or 0.0 if it is due."""
         self._load()
         now_ms = self.clock.wall_ms()
         if self._position.lap_began_ms or not self._position.last_began_ms:
@@ -99,7 +99,7 @@ class Scrubber:
         return max(0.0, self.period_s - (now_ms - began_ms) / 1000)
 
     def run_once(self) -> int:
-        """Finish the current pass or run a new one, and return the number of corrupt replicas found."""
+        """Finish the current scrub pass or run a new one, and return the number of corrupt replicas found."""
         self._load()
         position, bad_before = self._position, self.store.changes.corrupt_count
         if not position.lap_began_ms:
@@ -161,7 +161,7 @@ class Scrubber:
         self._verified_size += held.length
 
     def _pace(self, size: int) -> None:
-        """Wait until `size` bytes may be read; raise `_StoppedError`."""
+        """Wait until the scrub rate limit allows reading `size` bytes; raise `_StoppedError` on shutdown."""
         pause_s = 0.0
         while True:
             if self.wait(self._stop, pause_s):
@@ -187,7 +187,7 @@ class Scrubber:
 
 
 class _StoppedError(Exception):
-    """The daemon is shutting down during a pass."""
+    """The daemon is shutting down during a scrub pass."""
 
 
 POSITION_FILE = "scrub.json"
@@ -217,7 +217,7 @@ class PositionFiles:
         self._directories = directories
 
     def load(self) -> ScrubPosition:
-        """Return the newest readable position, or the initial position if there is none."""
+        """Return the newest readable scrub position from the `scrub.json` files, or the start if there is none."""
         found = [ScrubPosition()]
         for directory in self._directories():
             path = directory / POSITION_FILE

@@ -65,7 +65,8 @@ class ChunkService:
     ) -> None:
         """Set up the service for the server that clients and peers reach at `address`.
 
-        `tail_disks` are the disks for open tails. `cluster` provides the time for token expiry; the default is `clock`.
+        `tail_disks` store the chunks that are open for record append. `cluster` provides the masters' time, by which
+        access tokens expire; without it, `clock` is used.
         """
         self._store = store
         self._key = key
@@ -160,7 +161,7 @@ class ChunkService:
     # --- reading ----------------------------------------------------------------------------------------
 
     def _read(self, channel: Channel, received: Received, request: m.ReadChunk) -> None:
-        """Send the reply and the data. Raise only if nothing was sent yet or the channel is broken."""
+        """Serve a chunk read. Raise only if nothing was sent yet or the connection is broken."""
         self._check_token(request.token, request.handle, Rights.READ)
         begun_s = time.perf_counter()
         with self._reads, self._store.open(request.handle) as opened:
@@ -188,7 +189,7 @@ class ChunkService:
             raise
 
     def _read_ranges(self, channel: Channel, received: Received, request: m.ReadRanges) -> None:
-        """Send the data of several ranges. Raise only if nothing was sent yet or the channel is broken."""
+        """Serve a read of several byte ranges. Raise only if nothing was sent yet or the connection is broken."""
         self._check_token(request.token, request.handle, Rights.READ)
         size, begun_s = ranges_size(request.handle, request.offsets, request.lengths), time.perf_counter()
         with self._reads:
@@ -224,14 +225,14 @@ class ChunkService:
         channel.send(reply, received.deadline(READ_TIME_MAX_S), request_id=received.request_id, payload=data)
 
     def _suspect(self, handle: ChunkHandle, error: DiskFailed) -> None:
-        """Verify a replica after a read error, which quarantines it or fails its disk if the error persists."""
+        """Verify a replica after a read error. A persistent error quarantines it or marks its disk failed."""
         log.error("replica_unreadable", handle=handle, reason=error.message)
         self._store.verify(handle)
 
     # --- writing ----------------------------------------------------------------------------------------
 
     def _write(self, channel: Channel, received: Received, request: m.WriteChunk) -> Received | None:
-        """Receive a chunk and reply. Return the next request if it arrived while a rejected chunk was skipped."""
+        """Receive a chunk write and reply. If the sender abandons a rejected chunk, return its next request."""
         upstream = Upstream(channel, received)
         try:
             with self._record_rejections(request.handle, channel.address) as begun_s:

@@ -1,9 +1,9 @@
-"""The on-disk chunk store: large replicas in plain files and small replicas in volumes, across several disks.
+"""The on-disk chunk store, across several disks: one file per large replica, and shared files for small ones.
 
-A replica larger than VOLUME_CHUNK_MAX is written in `tmp/`, fsynced and renamed into `chunks/`. It enters the index
-only after the directory is fsynced too. No repair is needed after a crash: files in `tmp/` were never acknowledged, and
-a file in `chunks/` is either complete or fails its checksums. The store's lock protects only the index and is never
-held during I/O.
+The shared, append-only files are called volumes. A replica larger than VOLUME_CHUNK_MAX is written in `tmp/`, fsynced
+and renamed into `chunks/`. It enters the in-memory index only after the directory is fsynced too. No repair is needed
+after a crash: files in `tmp/` were never acknowledged, and a file in `chunks/` is either complete or fails its
+checksums. The store's lock protects only the index and is never held during I/O.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class FileStore:
         remaining disks: the masters would immediately re-replicate the missing chunks, whereas they wait for a server
         that is down.
 
-        Chunks of up to `volume_chunk_max` bytes are stored in volumes of about `volume_size` bytes; 0 disables this.
+        Chunks of up to `volume_chunk_max` bytes are packed into shared files (volumes) of about `volume_size` bytes; 0
+        disables this.
         """
         self.server_id, claimed = claim(data_dirs, cluster)
         self.changes = ReplicaChanges()
@@ -109,16 +110,22 @@ class FileStore:
         log.info("store_opened", server=self.server_id, replicas=len(self._index), disks=len(working))
 
     def _load_directories(self, disk: Disk, start: int) -> list[Entry]:
-        """Index every SCAN_THREADS-th chunk directory of a disk, and return the replicas that are duplicates."""
+        """Add the replicas in every SCAN_THREADS-th subdirectory of `chunks/` to the in-memory index.
+
+        Return the duplicates: replicas of chunks that were already indexed.
+        """
         found = chain.from_iterable(map(disk.scan_directory, range(start, CHUNK_DIRECTORY_COUNT, SCAN_THREADS)))
         return [(replica, disk) for replica in found if not self._add_to_index(replica, disk)]
 
     def _load_volumes(self, disk: Disk) -> list[Entry]:
-        """Index the volumes of a disk, and return the replicas that are duplicates."""
+        """Index the small replicas in a disk's volume files, and return those whose chunk was already indexed."""
         return [(replica, disk) for replica in self._volumes[disk].load() if not self._add_to_index(replica, disk)]
 
     def _remove_duplicates(self, files: Sequence[Entry], records: Sequence[Entry]) -> None:
-        """Remove duplicate replicas after the scan. If the disk of the indexed one has failed, index the duplicate."""
+        """Remove the extra replicas of chunks that the startup scan found more than once on this server.
+
+        If the disk of the indexed replica has failed, index the duplicate instead.
+        """
         counts: Counter[Disk] = Counter()
         for replica, disk in files:
             if not self._add_to_index(replica, disk):
@@ -199,7 +206,7 @@ class FileStore:
         return opened
 
     def _open_file(self, path: Path, entry: Entry) -> OpenReplica:
-        """Open a plain replica file and cache it; raise `ChunkCorrupt`, `VersionMismatch` or `OSError`."""
+        """Open and cache the file of a large replica; raise `ChunkCorrupt`, `VersionMismatch` or `OSError`."""
         handle = entry[0].handle
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
@@ -281,7 +288,10 @@ class FileStore:
         return True
 
     def _adopt_file(self, disk: Disk, path: Path, footer: Footer) -> None:
-        """Write the footer, truncate and fsync the file, and only then rename it into `chunks/`; raise `OSError`."""
+        """Turn a file with a chunk's data into a replica: add the footer, truncate, fsync, then move to `chunks/`.
+
+        May raise `OSError`.
+        """
         disk.check_space(0)
         with opened_fd(path, os.O_RDWR | os.O_NOFOLLOW) as fd:
             write_at(fd, encode_footer(footer.handle, footer.length, footer.crc, footer.checksums), footer.length)
@@ -314,7 +324,7 @@ class FileStore:
         raise DiskFull(f"no disk of this chunk server has free space ({reasons}); retry on another server")
 
     def finish_writing(self, handle: ChunkHandle, disk: Disk) -> None:
-        """Release the handle and disk of a writer that has published or discarded its replica."""
+        """Record that a replica write has been committed or discarded, releasing its chunk handle and disk."""
         with self._lock:
             self._busy.discard(handle)
             disk.writers -= 1
@@ -396,7 +406,7 @@ class FileStore:
                 self._removing.discard(handle)
 
     def _volumes_of(self, handle: ChunkHandle, disk: Disk) -> VolumeSet | None:
-        """Return the disk's volumes if they contain the replica, or None if it is a plain file."""
+        """Return the set of volume files that holds a small replica, or None if the replica has its own file."""
         volumes = self._volumes[disk]
         return volumes if volumes.holds(handle) else None
 
@@ -471,7 +481,8 @@ class FileStore:
 class FileReplicaWriter:
     """Writes one replica to a disk (implements dfs.chunk.replicas.ReplicaWriter).
 
-    The data is buffered in memory while it is small enough for a volume, and spills to a file beyond that.
+    The data is buffered in memory while it is small enough for a volume (a file shared by small replicas), and spills
+    to a file of its own beyond that.
     """
 
     def __init__(self, store: FileStore, disk: Disk, volumes: VolumeSet, handle: ChunkHandle) -> None:
@@ -530,11 +541,11 @@ class FileReplicaWriter:
 
     @property
     def volumes(self) -> VolumeSet | None:
-        """The volumes that the replica will be appended to, or None if it has its own file."""
+        """The set of shared volume files that this small replica will be appended to; None if it has its own file."""
         return self._volumes if self._fd < 0 else None
 
     def record(self) -> tuple[Replica, Buffer, bytes]:
-        """Return the finished replica, its buffered data (empty if it has a file) and its footer."""
+        """Return the finished replica's metadata, its data (empty if already in a file) and its encoded footer."""
         replica = Replica(self._handle, self._blocks.length, self._crc, self._store.clock.wall_ms())
         return replica, self._kept, encode_footer(self._handle, replica.length, self._crc, self._blocks.checksums)
 

@@ -81,7 +81,7 @@ class Slots:
 
 
 class Streams(Slots):
-    """A semaphore whose slots each come with a reusable buffer of `buffer_size` bytes."""
+    """Limits concurrent chunk transfers, and gives each a reusable buffer of `buffer_size` bytes."""
 
     def __init__(self, name: str, slots_max: int, buffer_size: int) -> None:
         super().__init__(name, slots_max)
@@ -90,7 +90,7 @@ class Streams(Slots):
 
     @contextlib.contextmanager
     def slot(self) -> Iterator[memoryview]:
-        """Acquire a slot and yield its buffer."""
+        """Wait until the concurrency limit admits another transfer, and yield a buffer for it."""
         with self:
             try:
                 buffer = self._buffers.pop()

@@ -1,10 +1,11 @@
-"""The on-disk format of an open tail, and its crash recovery (docs/internals/record-append.md).
+"""The on-disk format and crash recovery of a tail: the last, unsealed chunk of a file under record append.
 
-Record data starts at offset 0, as in a sealed replica, so a tail can be sealed in place by truncating it. Records are
-committed in batches. The journal, with one frame per batch, starts at JOURNAL_START, after a hole. One fsync covers
-both data and journal. A journal frame consists of the 16-byte chunk handle, the size of the head, 0, a CRC32C of the
-sizes and the head, and the head (msgpack). The first head is a `TailStart`, and each later one is a `Round`. In format
-1, which is still readable, the whole file is the journal and the data of each batch follows its head.
+See docs/internals/record-append.md. Record data starts at offset 0, as in a sealed replica, so a tail can be sealed in
+place by truncating it. Records are committed in batches. The journal, with one frame per batch, starts at
+JOURNAL_START, after a hole. One fsync covers both data and journal. A journal frame consists of the 16-byte chunk
+handle, the size of its body, 0, a CRC32C of the sizes and the body, and the msgpack body, which the code calls the
+head. The first head is a `TailStart`, and each later one is a `Round`. In format 1, which is still readable, the whole
+file is the journal and the data of each batch follows its head.
 
 A separate seal file records the final length and CRC. It is made durable before the tail is truncated; from then on the
 length is fixed and the journal is not needed.
@@ -46,7 +47,11 @@ HEAD_SIZE_MAX = 16 * 1024 * 1024  # bytes; a larger size indicates corruption
 
 
 class TailStart(msgspec.Struct, frozen=True, array_like=True):
-    """The first journal entry: the tail's offset in the file, its limits and its initial deduplication table."""
+    """The first journal entry of a record append chunk (tail).
+
+    It holds the chunk's offset in the file, its size limits, and each appending client's last sequence number and
+    record offsets, which are used to detect retried records.
+    """
 
     base: int
     size_max: int
@@ -55,12 +60,12 @@ class TailStart(msgspec.Struct, frozen=True, array_like=True):
     format: int = 1
 
     def sequencer(self) -> Sequencer:
-        """Return the offset and deduplication state from before the tail's first record."""
+        """Return a `Sequencer`, which assigns record offsets and detects retries, for the still empty chunk."""
         return Sequencer(self.base, self.size_max, self.record_size_max, self.appenders)
 
 
 class Round(msgspec.Struct, frozen=True, array_like=True):
-    """A batch of records committed with one fsync, starting at `offset` in the chunk."""
+    """The journal entry for a batch of appended records that share one fsync, starting at `offset` in the chunk."""
 
     offset: int
     groups: tuple[RecordGroup, ...]
@@ -77,7 +82,7 @@ class Round(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True)
 class TailContent:
-    """The parsed content of a tail file."""
+    """The parsed journal of a record append chunk (tail)."""
 
     start: TailStart
     batches: list[tuple[Round, int]] = field(default_factory=list)  # each with the file offset of its data
@@ -106,7 +111,10 @@ def check_records(groups: Iterable[RecordGroup], data: Buffer) -> None:
 
 
 class TailFile:
-    """A tail file created by this process, open for appending and reading. Only one batch may run at a time."""
+    """The file of a record append chunk (tail) that this process created, open for appending and reading.
+
+    Only one batch of records may be written at a time.
+    """
 
     def __init__(self, path: Path, handle: ChunkHandle, fd: int, end: int) -> None:
         self.path = path
@@ -121,7 +129,7 @@ class TailFile:
 
     @classmethod
     def create(cls, path: Path, handle: ChunkHandle, start: TailStart) -> TailFile:
-        """Create the file durably. Raise `OSError`, in particular `FileExistsError` if the tail already exists."""
+        """Durably create the file of a record append chunk. Raise `OSError` (`FileExistsError` if it exists)."""
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             frame = encode_start(handle, start)
@@ -135,7 +143,7 @@ class TailFile:
         return cls(path, handle, fd, JOURNAL_START + len(frame))
 
     def stage(self, data: Buffer) -> None:
-        """Write the data of the next batch, which stays uncommitted until `append`.
+        """Write the data of the next batch of records, which stays uncommitted until `append`.
 
         Raise `OSError`, or `TailClosed` after `end_writing`.
         """
@@ -146,7 +154,10 @@ class TailFile:
             start_writeback(self._fd, self.length, len(data))
 
     def append(self, item: Round) -> None:
-        """Commit a batch whose data is staged. Raise like `stage`; after an error, the caller must not append again."""
+        """Commit the records that `stage` wrote, by writing their journal entry and calling fsync.
+
+        Raise like `stage`. After an error, the caller must not append again.
+        """
         frame = encode_batch(self.handle, item)
         with self._writing:
             self._check_open()
@@ -172,7 +183,10 @@ class TailFile:
             self._is_ended = True
 
     def read(self, offset: int, committed: int, size_max: int) -> tuple[int, list[int], list[int], bytes]:
-        """Return (start, lengths, CRCs, data) of whole records below `committed`, from the one containing `offset`."""
+        """Read whole records, from the one that contains `offset` up to at most the `committed` length.
+
+        Return (offset of the first record, record lengths, record CRCs, data).
+        """
         first = index = bisect_right(self._ends, offset)
         start = position = self._ends[index - 1] if index else 0
         lengths: list[int] = []
@@ -189,7 +203,7 @@ class TailFile:
 
 
 class TailLog:
-    """A tail file parsed from disk, after a restart or for sealing."""
+    """The file of a record append chunk (tail), parsed from disk after a restart or in order to seal it."""
 
     def __init__(self, path: Path, handle: ChunkHandle, *, is_checked: bool = False) -> None:
         """Read and verify the file; raise `ChunkCorrupt` if it is corrupt, or `OSError` if it cannot be read.
@@ -217,7 +231,7 @@ class TailLog:
             os.fdatasync(fd)
 
     def sequencer(self, length: int) -> Sequencer:
-        """Replay the batches in the first `length` bytes and return the resulting offset and deduplication state."""
+        """Replay the journal for the first `length` bytes; return the next record offset and retry detection state."""
         sequencer = self._content.start.sequencer()
         for item, _ in self._batches(length):
             for group in item.groups:
@@ -245,19 +259,19 @@ class TailLog:
     def _batches(self, length: int) -> list[tuple[Round, int]]:
         taken = [(item, position) for item, position in self._content.batches if item.offset + item.size <= length]
         if sum(item.size for item, _ in taken) != length:
-            raise ChunkCorrupt(f"tail {id_text(self._handle)} has no batch that ends at {length}")
+            raise ChunkCorrupt(f"no batch of records in tail chunk {id_text(self._handle)} ends at byte {length}")
         return taken
 
 
 def read_data(path: Path, length: int) -> Iterator[bytes]:
-    """Yield the first `length` bytes of a format 2 tail in block-aligned pieces. May raise `OSError`."""
+    """Yield the first `length` data bytes of a format 2 file in block-aligned pieces. May raise `OSError`."""
     with path.open("rb", buffering=0) as file:
         for start in range(0, length, READ_SIZE):
             yield _read_all(file.fileno(), start, min(READ_SIZE, length - start))
 
 
 def encode_start(handle: ChunkHandle, start: TailStart) -> bytes:
-    """Return the first frame of a journal."""
+    """Encode the first journal entry of a record append chunk, which holds its initial state."""
     return encode_frame(handle, _ENCODER.encode(msgspec.structs.replace(start, format=FORMAT_VERSION)))
 
 
@@ -266,13 +280,13 @@ def encode_batch(handle: ChunkHandle, item: Round) -> bytes:
 
 
 def encode_frame(handle: ChunkHandle, head: bytes) -> bytes:
-    """Return the journal frame for `head`: handle, sizes, CRC and the head itself."""
+    """Encode one journal entry: chunk handle, sizes, CRC and the msgpack body `head`."""
     sizes = struct.pack("<II", len(head), 0)
     return handle + sizes + struct.pack("<I", crc32c(head, crc32c(sizes))) + head
 
 
 def decode_head(decoder: msgspec.msgpack.Decoder[HeadT], head: bytes, handle: ChunkHandle) -> HeadT:
-    """Decode the head of an intact frame; raise `VersionMismatch` if it has an unknown type or extra fields.
+    """Decode the msgpack body of a journal entry; raise `VersionMismatch` for an unknown type or extra fields.
 
     The decoder silently drops extra fields, so they are detected by re-encoding the result and comparing sizes.
     """
@@ -287,7 +301,9 @@ def decode_head(decoder: msgspec.msgpack.Decoder[HeadT], head: bytes, handle: Ch
 
 
 def parse_tail(fd: int, handle: ChunkHandle, *, is_inline: bool = False, is_checked: bool = False) -> TailContent:
-    """Parse the batches up to the first incomplete or corrupt one, which must be a torn final write.
+    """Parse the journal of a record append chunk, up to the first incomplete or corrupt batch of records.
+
+    That batch must be a torn final write.
 
     `is_inline` selects format 1, and `is_checked` skips verifying the data. Raise `ChunkCorrupt` if the first frame is
     missing or an intact frame follows a corrupt batch, and `VersionMismatch` for a newer format.
@@ -296,7 +312,7 @@ def parse_tail(fd: int, handle: ChunkHandle, *, is_inline: bool = False, is_chec
     journal = _read_all(fd, start, max(0, os.fstat(fd).st_size - start))
     found = _next_frame(journal, 0, handle)
     if found is None:
-        raise ChunkCorrupt(f"the file of tail {id_text(handle)} has no valid initial journal frame")
+        raise ChunkCorrupt(f"the journal of tail chunk {id_text(handle)} has no valid first entry")
     head, position, _ = found
     content = TailContent(decode_head(_START, head, handle), end=position)
     if content.start.format != (1 if is_inline else FORMAT_VERSION):
@@ -320,7 +336,7 @@ def parse_tail(fd: int, handle: ChunkHandle, *, is_inline: bool = False, is_chec
 def _next_batch(
     fd: int, journal: bytes, content: TailContent, handle: ChunkHandle, is_checked: bool
 ) -> tuple[Round, int, int] | None:
-    """Return the next valid batch, the file offset of its data and its end in the journal, or None."""
+    """Return the next valid batch of records, its data offset and the end of its journal entry, or None."""
     found = _next_frame(journal, content.end, handle)
     if found is None:
         return None
@@ -339,9 +355,9 @@ def _next_batch(
 
 
 def _next_frame(data: bytes, position: int, handle: ChunkHandle) -> tuple[bytes, int, int] | None:
-    """Return (head, data offset, data size) of the intact frame at `position`, or None.
+    """Return (msgpack body, data offset, data size) of the intact journal entry at `position`, or None.
 
-    The head is verified by its CRC. The data is only checked to be present.
+    The body is verified by its CRC. The data is only checked to be present.
     """
     if data[position : position + ID_SIZE] != handle or len(data) < position + FRAME_SIZE:
         return None
@@ -355,7 +371,7 @@ def _next_frame(data: bytes, position: int, handle: ChunkHandle) -> tuple[bytes,
 
 
 def _has_frame(data: bytes, position: int, handle: ChunkHandle) -> bool:
-    """Return whether an intact frame starts at or after `position`."""
+    """Return whether an intact journal entry starts at or after `position`."""
     while (position := data.find(handle, position)) >= 0:
         if _next_frame(data, position, handle) is not None:
             return True
@@ -375,7 +391,11 @@ SEAL_SUFFIX = ".seal"
 
 
 class Seal(msgspec.Struct, frozen=True, array_like=True):
-    """The final length and CRC32C of a sealed tail, with the appenders to retain and those that closed."""
+    """The content of a seal file, which fixes the final length and CRC32C of a record append chunk.
+
+    `appenders` holds the retry detection state of the appending clients that are still open, and `closed` the IDs of
+    those that have closed.
+    """
 
     length: int
     crc: int
@@ -391,9 +411,11 @@ def seal_path(path: Path, handle: ChunkHandle) -> Path:
 
 
 def write_seal(path: Path, handle: ChunkHandle, seal: Seal) -> None:
-    """Write a seal durably, overwriting any left by a crash or a failed fsync. May raise `OSError`.
+    """Durably write the seal file, which fixes the final length and CRC of a record append chunk.
 
-    The file is not opened with O_TRUNC: the existing seal may be valid and the tail's journal already removed.
+    A file left by a crash or a failed fsync is overwritten. May raise `OSError`.
+
+    The file is not opened with O_TRUNC: the existing seal may be valid and the chunk's journal already removed.
     """
     with opened_fd(path, os.O_WRONLY | os.O_CREAT) as fd:
         frame = encode_frame(handle, _ENCODER.encode(seal))
@@ -404,9 +426,11 @@ def write_seal(path: Path, handle: ChunkHandle, seal: Seal) -> None:
 
 
 def read_seal(path: Path, handle: ChunkHandle) -> Seal | None:
-    """Return the seal, or None if it is missing or incomplete, in which case the tail still has its journal.
+    """Read the seal file, which fixes the final length and CRC of a record append chunk.
 
-    Raise `OSError`, or `VersionMismatch` for a seal in a newer format, whose tail may already be truncated.
+    Return None if it is missing or incomplete; the chunk's journal is then still intact.
+
+    Raise `OSError`, or `VersionMismatch` for a seal in a newer format, whose chunk file may already be truncated.
     """
     try:
         found = _next_frame(path.read_bytes(), 0, handle)

@@ -1,7 +1,8 @@
-"""Chain replication and fencing for one open tail (docs/internals/record-append.md).
+"""Chain replication and fencing for a tail: the last, unsealed chunk of a file under record append.
 
-The head of the chain orders appends into batches, and each server stores and forwards them. Nothing is
-acknowledged after a fence. Any failure closes the tail permanently; no step is retried.
+The first server of the chain (the head) orders appends into batches, and each server stores and forwards them. Nothing
+is acknowledged after a fence. Any failure closes the tail permanently; no step is retried. See
+docs/internals/record-append.md.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ BATCH_TIMEOUT_S = 5.0  # timeout for the downstream servers to receive and fsync
 
 
 class PendingAck(Protocol):
-    """The pending acknowledgement of a batch that was forwarded down the chain."""
+    """The pending acknowledgement of a batch of records that was forwarded down the replication chain."""
 
     def wait(self) -> None:
-        """Wait until all downstream servers have the batch on disk. An error's `failed` detail names the server."""
+        """Wait until all downstream servers have the records on disk. An error names the server in `failed`."""
 
     def abandon(self) -> None:
         """Stop waiting for the acknowledgement. A no-op after `wait`."""
@@ -52,7 +53,7 @@ class _PendingAppend:
 
 
 class OpenTail:
-    """A tail that this process created and has served without interruption. Thread-safe."""
+    """A chunk open for record append, which this process created and has served ever since. Thread-safe."""
 
     def __init__(
         self,
@@ -66,7 +67,10 @@ class OpenTail:
         is_head: bool = True,
         check_space: CheckSpace = lambda _: None,
     ) -> None:
-        """`forward` sends a batch downstream and is None on the last server. The master assigns `is_head`."""
+        """Set up this server's role in the replication chain. `is_head` is true on the first server.
+
+        `forward` sends a batch of records to the next server, and is None on the last one.
+        """
         self.handle = file.handle
         self.file = file
         self.durable = 0  # bytes on this server's disk
@@ -151,7 +155,10 @@ class OpenTail:
     # --- every server -------------------------------------------------------------------------------------
 
     def replicate(self, message: ReplicateRecords, data: Buffer) -> int:
-        """Store a batch from upstream, and return the tail's length once it is durable here and downstream."""
+        """Store and forward records from the previous server; return the chunk's length once they are durable.
+
+        That includes the disks of all downstream servers.
+        """
         self._check_role(is_head=False)
         with self._writing:
             if message.offset != self.file.length:
@@ -161,13 +168,16 @@ class OpenTail:
             return self.file.length
 
     def _check_role(self, *, is_head: bool) -> None:
-        """Raise `InvalidArgument` if this server has the other role. Mixing both roles would break the ordering."""
+        """Raise `InvalidArgument` unless `is_head` matches whether this server is first in the replication chain.
+
+        Records would be misordered if one server accepted them both from clients and from another server.
+        """
         if self._is_head is not is_head:
             role = "the head" if self._is_head else "not the head"
-            raise InvalidArgument(f"this server is {role} of the chain of tail {id_text(self.handle)}")
+            raise InvalidArgument(f"this server is {role} of the replication chain of chunk {id_text(self.handle)}")
 
     def _store(self, message: ReplicateRecords, data: Buffer, *, is_head: bool) -> bool:
-        """Write a batch locally and downstream, and return whether it succeeded. A failure closes the tail."""
+        """Write a batch of records here and downstream; return whether it succeeded. A failure ends all appends."""
         if self._is_over():
             return False
         pending_ack = None
@@ -219,14 +229,14 @@ class OpenTail:
         return TailClosed(text, failed=self._failed) if self._failed else TailClosed(text)
 
     def fence(self) -> int:
-        """Stop acknowledging batches, and return the number of bytes that are durable on this server."""
+        """Stop acknowledging appends to this chunk, and return the number of bytes that are durable here."""
         with self._changed:
             self._is_fenced = True
             self._changed.notify_all()
             return self.durable
 
     def end(self) -> None:
-        """Fence the tail and reject further writes to its file, which is about to become a sealed replica."""
+        """Stop acknowledging appends and reject writes to the chunk's file, which is about to be sealed."""
         self.fence()
         self.file.end_writing()
 
@@ -235,7 +245,7 @@ class OpenTail:
     def wait_committed(self, offset: int, wait_s: float) -> int:
         """Return the committed length as soon as it exceeds `offset`, or after `wait_s`.
 
-        Raise `TailClosed` if the tail is fenced: its length may be stale, because later appends go to a new tail.
+        Raise `TailClosed` if the chunk is fenced: its length may be stale, because later appends go to a new chunk.
         """
         until_s = time.monotonic() + wait_s
         with self._changed:

@@ -1,7 +1,7 @@
-"""Record ordering and deduplication for an open tail (docs/internals/record-append.md).
+"""Ordering of appended records and detection of retried ones (docs/internals/record-append.md).
 
-The logic is deterministic and does no I/O: the same record groups produce the same table on every server and after
-every restart.
+The logic is deterministic and does no I/O: the same append requests produce the same offsets and deduplication state on
+every server and after every restart.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dfs.net.parts import AppenderState, RecordGroup
 
 @dataclass(slots=True)
 class _AppenderEntry:
-    """The deduplication entry of one appender. `offsets` are the file offsets of its most recent records."""
+    """The state that detects one appending client's retries. `offsets` are the file offsets of its last records."""
 
     last_sequence: int
     offsets: list[int]
@@ -29,9 +29,10 @@ class _AppenderEntry:
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The result of admitting a record group.
+    """The file offsets assigned to the records of one append request.
 
-    `offsets` covers all its records. The first `skipped` records are duplicates, and `fresh` holds the rest.
+    `offsets` covers all its records. The first `skipped` records are retries of records already stored, and `fresh`
+    holds the rest.
     """
 
     offsets: tuple[int, ...]
@@ -41,10 +42,10 @@ class Admission:
 
 
 class Sequencer:
-    """Assigns record offsets and holds the deduplication table of one tail.
+    """Assigns file offsets to the records appended to one chunk, and detects retried records.
 
     Only `admit` modifies the state, and it changes nothing if it raises. Admitted records are not yet durable, but no
-    rollback is needed, because a tail is never used again after a failed batch.
+    rollback is needed, because the chunk accepts no more records after a failed write.
     """
 
     def __init__(self, base: int, size_max: int, record_size_max: int, appenders: Iterable[AppenderState] = ()) -> None:
@@ -58,10 +59,10 @@ class Sequencer:
         self._kept = sum(len(known.offsets) for known in self._known.values())
 
     def admit(self, group: RecordGroup) -> Admission:
-        """Assign offsets at the end of the tail to the new records of a group.
+        """Assign offsets at the end of the chunk to the records of an append request, skipping retried ones.
 
         Raise `Conflict` for a sequence gap or for a retry of an acknowledged record whose offset was discarded, and
-        `TailClosed` if the group does not fit. May also raise `AppenderUnknown`, `InvalidArgument` or `LimitExceeded`.
+        `TailClosed` if the records do not fit. May also raise `AppenderUnknown`, `InvalidArgument` or `LimitExceeded`.
         """
         check_group(group, self._record_size_max)
         known = self._known.get(group.appender)
@@ -90,7 +91,7 @@ class Sequencer:
         return Admission((*repeated, *offsets), known.last_sequence, skipped, fresh)
 
     def _repeated(self, group: RecordGroup, known: _AppenderEntry, count: int) -> tuple[int, ...]:
-        """Return the original offsets of the first `count` records of a group, which are duplicates."""
+        """Return the offsets originally assigned to the first `count` records of a request, which are retries."""
         start = group.first_sequence - (known.last_sequence - len(known.offsets) + 1)
         if start < 0:
             raise Conflict(
@@ -104,7 +105,7 @@ class Sequencer:
         if size > self._record_size_max * m.RECORDS_PER_CHUNK_MIN:
             raise LimitExceeded(f"an append of {size} bytes exceeds the chunk size; send fewer records")
         if self.length + size > self._size_max:
-            text = f"the tail is full ({self.length} of {self._size_max} bytes used); request a new tail"
+            text = f"the tail chunk is full ({self.length} of {self._size_max} bytes used); request a new tail"
             raise TailClosed(text, room=str(size))
         if last + count - group.first_unacked >= m.RESULTS_MAX or self._kept + count > m.OFFSETS_MAX:
             raise LimitExceeded(
@@ -134,7 +135,7 @@ class Sequencer:
         return offsets
 
     def changed(self) -> tuple[AppenderState, ...]:
-        """Return the state of the appenders that wrote to this tail and are still open."""
+        """Return the retry detection state of the clients that appended to this chunk and have not closed."""
         return tuple(
             AppenderState(appender, known.last_sequence, tuple(known.offsets))
             for appender, known in self._known.items()
@@ -146,7 +147,7 @@ class Sequencer:
 
 
 def check_group(group: RecordGroup, record_size_max: int) -> None:
-    """Validate a record group on its own; raise `InvalidArgument` or `LimitExceeded`."""
+    """Validate the IDs, counts and sizes in an append request; raise `InvalidArgument` or `LimitExceeded`."""
     if len(group.appender) != ID_SIZE:
         raise InvalidArgument(f"appender ID must be {ID_SIZE} bytes, got {len(group.appender)}")
     if not 1 <= group.first_unacked <= group.first_sequence:

@@ -1,7 +1,8 @@
 """The record append service of a chunk server: creates, replicates, fences and seals tails.
 
-It handles messages 0x0410 to 0x041b. A tail is writable only in the process that created it. A tail found on disk at
-startup accepts no records; it can only be fenced and published (docs/internals/record-append.md).
+A tail is the last, unsealed chunk of a file under record append. The service handles messages 0x0410 to 0x041b. A tail
+is writable only in the process that created it. A tail found on disk at startup accepts no records; it can only be
+fenced and sealed (docs/internals/record-append.md).
 """
 
 from __future__ import annotations
@@ -67,12 +68,12 @@ CheckToken = Callable[[bytes, ChunkHandle, Rights], None]
 
 
 class TailService:
-    """Manages the tails of one server. `answer` runs in the connection's thread."""
+    """Manages one server's tails, the chunks open for record append. `answer` runs in the connection's thread."""
 
     def __init__(
         self, disks: Sequence[Disk], store: ChunkStore, peers: PeerConnections, check_token: CheckToken
     ) -> None:
-        """Tails are stored in the `tails/` directory of each of the `disks`."""
+        """Chunks that are open for record append are stored in the `tails/` directory of each of the `disks`."""
         self._store = store
         self._peers = peers
         self._check_token = check_token
@@ -93,7 +94,7 @@ class TailService:
     # --- messages -------------------------------------------------------------------------------------------
 
     def answer(self, channel: Channel, received: Received) -> None:
-        """Receive and answer one of TAIL_MESSAGES. Raise only if the connection is unusable."""
+        """Receive the payload of a record append request and reply. Raise only if the connection is unusable."""
         message, size = received.message, received.payload_size
         groups = _groups_of(message)
         if size > TAIL_PAYLOAD_MAX or size != sum(sum(group.lengths) for group in groups):
@@ -115,12 +116,12 @@ class TailService:
         channel.send(reply, Deadline.after(REPLY_TIMEOUT_S), request_id=received.request_id, payload=payload)
 
     def reply(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
-        """Verify and execute one of TAIL_MESSAGES, and return the reply and its payload."""
+        """Verify and execute a record append request (one of TAIL_MESSAGES); return the reply and its payload."""
         check_records(_groups_of(request), data)
         return self._execute(request, data)
 
     def _execute(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
-        """Execute a request whose records have been verified."""
+        """Execute a record append request whose payload has already passed its checksums."""
         match request:
             case m.AppendRecords():
                 self._check_token(request.token, request.handle, Rights.APPEND)
@@ -141,7 +142,7 @@ class TailService:
                 self._check_token(request.token, request.handle, Rights.SEAL)
                 return self._publish(request.handle, request.length), None
             case _:
-                raise errors.ProtocolError(f"{type(request).__name__} is not a tail request")
+                raise errors.ProtocolError(f"{type(request).__name__} is not a record append request")
 
     def _opened(self, handle: ChunkHandle) -> OpenTail:
         with self._lock:
@@ -159,10 +160,10 @@ class TailService:
     def _create(self, request: m.CreateTail) -> m.CreateTailReply:
         if len(request.chain) >= m.REPLICATION_MAX or len(set(request.chain)) != len(request.chain):
             raise errors.InvalidArgument(
-                f"invalid chain of {len(request.chain) + 1} servers: too long or has duplicates"
+                f"invalid replication chain of {len(request.chain) + 1} servers: too long or has duplicates"
             )
         if self._store.space().free < request.size_max:
-            raise errors.DiskFull("not enough free space for a new tail; retry on another server")
+            raise errors.DiskFull("not enough free space for a new record append chunk; retry on another server")
         directory = self._directories.choose(request.size_max)  # does disk I/O, so not under the lock
         start = TailStart(request.base, request.size_max, request.record_size_max, request.appenders)
         with self._lock:
@@ -172,7 +173,7 @@ class TailService:
                 )
             if len(self._open) >= TAILS_MAX:
                 raise errors.LimitExceeded(
-                    f"this server has reached the limit of {TAILS_MAX} open tails; retry on another server"
+                    f"this server has reached the limit of {TAILS_MAX} chunks open for append; retry on another server"
                 )
             path = self._paths[request.handle] = directory / f"{id_text(request.handle)}{TAIL_SUFFIX}"
         try:
@@ -214,7 +215,7 @@ class TailService:
         return reply.servers
 
     def _forward_to(self, address: str) -> Forward:
-        """Return a function that sends a batch to the next server in the chain."""
+        """Return a function that sends a batch of records to the next server in the replication chain."""
 
         def forward(message: m.ReplicateRecords, data: Buffer, deadline: Deadline) -> _ForwardedBatch:
             with _attribute_failure(address):
@@ -264,7 +265,10 @@ class TailService:
         return m.FenceTailReply(self._store.server_id, length, tail is not None, published, is_copy)
 
     def _sealed_replica(self, handle: ChunkHandle) -> Replica:
-        """Return the replica of a tail that was sealed and dropped. Masters restored from a backup may ask for it."""
+        """Return the ordinary replica of a record append chunk that was already sealed and removed from `tails/`.
+
+        Masters that were restored from a backup may still consider the chunk open.
+        """
         replica = self._store.replica(handle)
         if replica is not None:
             return replica
@@ -281,19 +285,23 @@ class TailService:
         return self._read_file(path, handle, partial(TailLog, path, handle, is_checked=is_checked))
 
     def _read_file(self, path: Path, handle: ChunkHandle, call: Callable[[], T]) -> T:
-        """Run `call`, which reads a tail; raise `ChunkCorrupt`, or the disk's translation of an `OSError`."""
+        """Run `call`, which reads a record append chunk; raise `ChunkCorrupt`, or an `OSError` as a `DfsError`."""
         with self._translate_errors(path, "reading"):
             return self._directories.disk_of(path).read(handle, call)
 
     def _load_recovered(self, path: Path, handle: ChunkHandle) -> TailLog:
-        """Load a tail from an earlier process and make it durable, because the masters rely on the reported length."""
+        """Load and fsync a record append chunk from before a restart, because the masters rely on its length."""
         found = self._load(path, handle)
         with self._translate_errors(path, "syncing"):
             found.make_durable()
         return found
 
     def _load_to_seal(self, path: Path, handle: ChunkHandle, length: int, *, is_fresh: bool) -> TailLog:
-        """Load a tail for sealing. If this process wrote it and it has few records, the caller verifies the data."""
+        """Load a record append chunk in order to seal it.
+
+        If this process wrote it (`is_fresh`) and it has few records, the data is not verified here; the caller must
+        verify it.
+        """
         if not is_fresh:
             return self._load_recovered(path, handle)
         log = self._load(path, handle, is_checked=True)
@@ -310,7 +318,10 @@ class TailService:
             raise self._directories.handle_error(path, error, f"{operation} tail {path}") from None
 
     def _publish(self, handle: ChunkHandle, length: int) -> m.PublishTailReply:
-        """Publish the first `length` bytes as a sealed replica. Idempotent; a different length is rejected."""
+        """Turn the first `length` bytes of a record append chunk into a sealed replica.
+
+        A repeated call succeeds if it gives the same length.
+        """
         with self._lock:
             tail, path = self._open.get(handle), self._paths.get(handle)
         if path is None:
@@ -339,22 +350,23 @@ class TailService:
             if replica is None:
                 if combine_blocks(checksums, length) != seal.crc:
                     raise errors.ChunkCorrupt(
-                        f"tail {id_text(handle)} is corrupt: its data does not match the CRC in its seal"
+                        f"tail {id_text(handle)} is corrupt: its data does not match the CRC in its .seal file"
                     )
                 self._make_replica(path, Footer(handle, length, seal.crc, checksums), seal, content)
         log.info("tail_published", handle=handle, length=length)
         return m.PublishTailReply(self._store.server_id, length, seal.crc, seal.appenders, seal.closed)
 
     def _checksums(self, path: Path, handle: ChunkHandle, length: int, content: TailLog | None) -> bytes:
-        """Read the first `length` bytes of a tail and return their block checksums."""
+        """Read the first `length` bytes of a record append chunk and return their block checksums."""
         if not length:
             return b""
         return self._read_file(path, handle, lambda: b"".join(map(block_checksums, _data_of(path, length, content))))
 
     def _make_replica(self, path: Path, footer: Footer, seal: Seal, content: TailLog | None) -> None:
-        """Convert a tail file into a sealed replica in place, or copy its data into one.
+        """Convert the file of a record append chunk into a sealed replica in place, or copy its data into one.
 
-        The seal is written first, because the conversion truncates the journal.
+        The seal file, which records the final length and CRC, is written first, because the conversion truncates the
+        journal.
         """
         if content is None or path.suffix == TAIL_SUFFIX:
             with self._translate_errors(path, "sealing"):
@@ -370,7 +382,7 @@ class TailService:
                 raise
 
     def _copy(self, path: Path, footer: Footer, content: TailLog | None) -> None:
-        """Copy the first `footer.length` bytes of a tail into a new replica."""
+        """Copy the first `footer.length` bytes of a record append chunk into a new sealed replica."""
         read = partial(_data_of, path, footer.length, content)
         data = memoryview(self._read_file(path, footer.handle, lambda: b"".join(read())))
         writer = self._store.create(footer.handle)
@@ -386,14 +398,14 @@ class TailService:
     # --- reports --------------------------------------------------------------------------------------------------
 
     def held(self) -> tuple[HeldTail, ...]:
-        """Return the tails on this server, up to the limit of one report."""
+        """Return up to TAIL_REPORT_MAX of this server's record append chunks (tails), to report to the leader."""
         with self._lock:
             handles = list(self._paths)[: m.TAIL_REPORT_MAX]
             lengths = {handle: tail.durable for handle, tail in self._open.items()}
         return tuple(HeldTail(handle, lengths.get(handle, -1)) for handle in handles)
 
     def drop(self, handle: ChunkHandle) -> None:
-        """Remove a tail on the leader's order."""
+        """Delete a record append chunk from `tails/` because the leader ordered it."""
         with self._lock:
             path, tail = self._paths.pop(handle, None), self._open.pop(handle, None)
         if tail is not None:
@@ -407,7 +419,7 @@ class TailService:
 
 
 def _data_of(path: Path, length: int, content: TailLog | None) -> Iterable[bytes]:
-    """Return the first `length` data bytes of a tail. In format 1 they are interleaved with the journal."""
+    """Return the first `length` data bytes of a record append chunk. Format 1 interleaves them with its journal."""
     if content is not None and path.suffix != TAIL_SUFFIX:
         return (content.content(length),)
     return read_data(path, length)
@@ -415,7 +427,7 @@ def _data_of(path: Path, length: int, content: TailLog | None) -> Iterable[bytes
 
 def _check_published(known: Seal | Replica, handle: ChunkHandle, length: int) -> None:
     if known.length != length:
-        raise errors.StaleReplica(f"tail {id_text(handle)} was published with {known.length} bytes, not {length}")
+        raise errors.StaleReplica(f"tail chunk {id_text(handle)} was sealed with {known.length} bytes, not {length}")
 
 
 def _groups_of(message: m.Message) -> tuple[RecordGroup, ...]:
@@ -425,7 +437,7 @@ def _groups_of(message: m.Message) -> tuple[RecordGroup, ...]:
 
 
 def receive_records(channel: Channel, groups: Sequence[RecordGroup], view: memoryview) -> None:
-    """Receive the whole payload into `view`, then raise `ChunkCorrupt` if it does not match the records.
+    """Receive appended records into `view`, then raise `ChunkCorrupt` if any fails its checksum.
 
     Each large record is verified while the next one is in transit.
     """
@@ -449,7 +461,7 @@ def receive_records(channel: Channel, groups: Sequence[RecordGroup], view: memor
 
 
 class _ForwardedBatch:
-    """A batch that was sent to the next server (implements dfs.chunk.tails.open_tail.PendingAck)."""
+    """A batch of records sent to the next server in the chain (implements dfs.chunk.tails.open_tail.PendingAck)."""
 
     def __init__(self, peers: PeerConnections, channel: Channel, length: int, deadline: Deadline) -> None:
         self._peers, self._channel, self._length, self._deadline = peers, channel, length, deadline
@@ -461,7 +473,7 @@ class _ForwardedBatch:
             reply = expect(self._channel.receive(self._deadline).message, m.ReplicateRecordsReply)
             if reply.length != self._length:
                 raise errors.ProtocolError(
-                    f"{address} holds {reply.length} bytes after a batch that ends at {self._length}"
+                    f"{address} holds {reply.length} bytes of the chunk after an append that ends at {self._length}"
                 )
         self._is_finished = True
         self._peers.give(self._channel)
@@ -473,7 +485,7 @@ class _ForwardedBatch:
 
 
 @contextlib.contextmanager
-def _attribute_failure(address: str, failure: str = "failed in the chain") -> Iterator[None]:
+def _attribute_failure(address: str, failure: str = "failed in the replication chain") -> Iterator[None]:
     """Convert an error into `ChainBroken` with the address of the server that failed."""
     try:
         yield
@@ -483,7 +495,10 @@ def _attribute_failure(address: str, failure: str = "failed in the chain") -> It
 
 
 class TailDirectories:
-    """The `tails/` directories of all disks, used round-robin. Failed disks are never used. Thread-safe."""
+    """The `tails/` directories, one per disk, that store the chunks open for record append. Thread-safe.
+
+    They are used round-robin, skipping failed disks.
+    """
 
     def __init__(self, disks: Sequence[Disk]) -> None:
         self._disks = {disk.path / TAIL_DIRECTORY: disk for disk in disks}
@@ -492,7 +507,7 @@ class TailDirectories:
         self._unread: list[Path] = []
 
     def load(self) -> Iterator[Path]:
-        """Create missing directories durably and yield the tail files. Unreadable directories are skipped."""
+        """Durably create missing `tails/` directories and yield the files in all readable ones."""
         for directory in list(self._directories):
             try:
                 if not directory.exists():
@@ -507,7 +522,7 @@ class TailDirectories:
             yield from found
 
     def inaccessible(self) -> list[Path]:
-        """Return the directories that are on failed disks or could not be read, and so may contain unknown tails."""
+        """Return the `tails/` directories that are on failed disks or unreadable, and so may hold unknown chunks."""
         return [*(directory for directory, disk in self._disks.items() if not disk.is_usable()), *self._unread]
 
     def choose(self, size: int) -> Path:
@@ -523,22 +538,22 @@ class TailDirectories:
                     return directory
         if is_any_in_use:
             raise errors.DiskFull(
-                f"no disk of this server has {size} bytes free for a new tail; retry on another server"
+                f"no disk of this server has {size} bytes free for a record append chunk; retry on another server"
             )
-        raise errors.DiskFailed("no disk of this server can store tails; retry on another server")
+        raise errors.DiskFailed("no disk of this server can store record append chunks; retry on another server")
 
     def disk_of(self, path: Path) -> Disk:
         return self._disks[path.parent]
 
     def handle_error(self, path: Path, error: OSError, operation: str) -> errors.DfsError:
-        """Translate an `OSError` on a tail file. A missing or already existing file does not fail the disk."""
+        """Convert an `OSError` to a `DfsError`. A missing or already existing file does not mark the disk failed."""
         if isinstance(error, FileNotFoundError | FileExistsError):
             return errors.DiskFailed(f"{operation} failed: {error.strerror or error}; retry on another server")
         return self.disk_of(path).handle_error(error, operation)
 
 
 def tail_handle(path: Path) -> ChunkHandle | None:
-    """Return the chunk handle in the name of a tail or seal file, or None for any other name."""
+    """Return the chunk handle in the name of a file in `tails/`, or None if the name is not recognized."""
     if path.suffix not in ("", TAIL_SUFFIX, SEAL_SUFFIX):
         return None
     try:
@@ -552,7 +567,7 @@ REPORT_INTERVAL_S = 3.0  # only reclaiming the space of sealed tails depends on 
 
 
 class TailReports:
-    """Reports this server's tails to the leader. `run` is the thread's main loop; `report` sends one report."""
+    """Reports this server's record append chunks (tails) to the leader. `run` is the thread's main loop."""
 
     def __init__(self, tails: TailService, server_id: ServerId, masters: Sequence[str], key: ClusterKey) -> None:
         self._tails = tails
@@ -569,7 +584,7 @@ class TailReports:
                 log.exception("tail_report_failed")
 
     def report(self) -> None:
-        """Report the tails, if there are any, and drop those that the leader lists in its reply."""
+        """Report this server's record append chunks to the leader, and delete those that it lists in its reply."""
         held = self._tails.held()
         if not held:
             return

@@ -1,7 +1,8 @@
 """Volume compaction: reclaims the space of deleted small replicas, one volume at a time.
 
-Every step is crash-safe. Live records are appended and fsynced before their old volume is removed, and duplicates left
-by a crash are resolved at startup (docs/internals/chunk-format.md).
+A volume is an append-only file that packs many small replicas. Every step is crash-safe. Live records are appended and
+fsynced before their old volume is removed, and duplicates left by a crash are resolved at startup
+(docs/internals/chunk-format.md).
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ log = get_logger(__name__)
 
 
 class Compactor:
-    """Compacts the volumes of all disks of a store, one at a time."""
+    """Reclaims the space of deleted replicas in volumes (append-only files of small replicas), one at a time."""
 
     def __init__(self, volume_sets: Sequence[VolumeSet], on_corrupt: OnCorrupt) -> None:
-        """`on_corrupt(handle, reason, is_same_replica)` must remove a corrupt replica from its volume.
+        """`on_corrupt(handle, reason, is_same_replica)` must remove a corrupt replica from its volume file.
 
         It must call `is_same_replica` under a lock that prevents the replica from being replaced.
         """
@@ -40,7 +41,7 @@ class Compactor:
         self._on_corrupt = on_corrupt
 
     def run_once(self) -> int:
-        """Compact all eligible volumes, and return the number of bytes reclaimed."""
+        """Compact all volume files that qualify, and return the number of bytes reclaimed."""
         return sum(self._compact_disk(volumes) for volumes in self._volume_sets if not volumes.disk.has_failed)
 
     def _compact_disk(self, volumes: VolumeSet) -> int:
@@ -59,7 +60,7 @@ class Compactor:
         return freed
 
     def _compact(self, volumes: VolumeSet, volume: Volume) -> None:
-        """Move the live records of a full volume to the active volume, then remove it."""
+        """Copy the live records of a full volume file to the one open for appending, then delete the full one."""
         if path_exists(volume.path):  # missing after an interrupted removal or an external deletion
             needed = [header for header in volumes.headers(volume) if volumes.is_needed(volume, header)]
             with opened_fd(volume.path, os.O_RDONLY) as fd:
@@ -102,7 +103,10 @@ class Compactor:
 
 
 def _unlisted(volumes: VolumeSet, volume: Volume, fd: int, listed: Sequence[RecordHeader]) -> list[RecordHeader]:
-    """Rebuild the headers of live replicas missing from `listed`. Without an index, corruption can hide records."""
+    """Rebuild the record headers of live replicas that a scan of the volume file (`listed`) did not find.
+
+    If the volume has no index file, corruption can hide records from the scan.
+    """
     known = {header.handle for header in listed if header.kind is RecordKind.REPLICA}
     if volume.replica_count <= len(known):
         return []
@@ -119,7 +123,7 @@ def _unlisted(volumes: VolumeSet, volume: Volume, fd: int, listed: Sequence[Reco
 
 
 def _groups(headers: Iterable[RecordHeader]) -> Iterator[list[RecordHeader]]:
-    """Yield the headers in groups of about MOVE_SIZE bytes of records."""
+    """Yield record headers in groups, each covering about MOVE_SIZE bytes of records to copy."""
     group: list[RecordHeader] = []
     size = 0
     for header in headers:

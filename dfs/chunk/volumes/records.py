@@ -1,8 +1,9 @@
-"""The on-disk format of volumes (docs/internals/chunk-format.md), and the recovery scan at startup.
+"""The on-disk format and recovery scan of volumes, the append-only files that pack small replicas.
 
 A volume is a sequence of replica records and tombstones; a full volume also has an index file. A record is a header
 followed, for a replica, by the content of a plain replica file (dfs.chunk.layout). The header contains its own offset
-and its CRC is seeded with the volume's salt, so user data cannot be mistaken for a record.
+and its CRC is seeded with the volume's salt, so user data cannot be mistaken for a record. See
+docs/internals/chunk-format.md.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class RecordKind(enum.IntEnum):
 
 
 class RecordHeader(NamedTuple):
-    """The header of the record at `offset` in a volume.
+    """The header of the record (a replica or a tombstone) at `offset` in a volume file.
 
     In a tombstone, `target_volume` and `target_offset` identify the deleted record, and `length` and `crc` are 0.
     """
@@ -70,13 +71,16 @@ class RecordHeader(NamedTuple):
 
     @property
     def start(self) -> int:
-        """The offset of the data in the volume."""
+        """The offset of the replica's data in the volume file."""
         return self.offset + HEADER_SIZE
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeName:
-    """The number and salt of a volume. Numbers increase per disk and are never reused."""
+    """The parts of a volume file's name: its number, and the random salt that seeds its header checksums.
+
+    Numbers increase per disk and are never reused.
+    """
 
     number: int
     salt: bytes
@@ -87,7 +91,7 @@ class VolumeName:
 
     @classmethod
     def parse(cls, text: str) -> VolumeName | None:
-        """Parse a file name without its suffix; return None if it is not a volume name."""
+        """Parse the name of a volume file, without its suffix; return None if it is malformed."""
         number, _, salt = text.partition("-")
         try:
             name = cls(int(number, 16), bytes.fromhex(salt))
@@ -104,7 +108,7 @@ def encode_header(header: RecordHeader, salt: bytes) -> bytes:
 
 
 def decode_header(data: Buffer, salt: bytes, offset: int) -> RecordHeader | None:
-    """Decode the header at `offset`; return None if the bytes are not a valid header of this volume.
+    """Decode the record header at `offset`; return None if it is not a valid header of this volume file.
 
     The CRC is checked before the version. An intact header of an unknown version or kind raises `VersionMismatch`: a
     newer version of dfs acknowledged that record, and treating it as garbage would destroy it.
@@ -128,13 +132,13 @@ def _parse_header(data: Buffer) -> RecordHeader:
 
 
 def encode_index(headers: list[bytes], end: int) -> bytes:
-    """Encode the index of a full volume of `end` bytes from its record headers, in order."""
+    """Encode the index file of a full volume file of `end` bytes from its record headers, in order."""
     body = _INDEX_HEAD.pack(INDEX_MAGIC, RECORD_VERSION, 0, len(headers), end) + b"".join(headers)
     return body + _CRC.pack(crc32c(body))
 
 
 def decode_index(data: bytes) -> tuple[Iterator[RecordHeader], int]:
-    """Return the record headers and the volume size from an index; raise `ChunkCorrupt` if it is corrupt.
+    """Return the record headers and the volume file's size from its index file; raise `ChunkCorrupt` if corrupt.
 
     The iterator raises `VersionMismatch` at a header of an unknown version or kind.
     """
@@ -160,7 +164,7 @@ log = get_logger(__name__)
 
 @dataclass(slots=True)
 class ScannedVolume:
-    """The result of reading a volume.
+    """The records found in a volume file, from its index file or by scanning it.
 
     `headers` lists the valid records in order, and `damaged` the corrupt ones with a reason. `bad_pages` holds the
     offsets of unreadable pages. `end` is the end of the last valid record, or the file size if bad pages follow it.
@@ -174,7 +178,7 @@ class ScannedVolume:
 
 
 def read_volume(path: Path, index_path: Path, name: VolumeName, *, skip_bad_pages: bool = False) -> ScannedVolume:
-    """Read a volume's index, or scan the volume if it has no valid index.
+    """List the records of a volume file from its index file, or by scanning it if it has no valid index.
 
     With `skip_bad_pages`, skip up to BAD_PAGES_MAX unreadable pages. Raise `OSError`, or `VersionMismatch` if a newer
     version of dfs has written to the volume.
@@ -206,7 +210,7 @@ def _read_index(path: Path, size: int) -> ScannedVolume | None:
 
 
 def _scan_skipping_bad_pages(fd: int, size: int, name: VolumeName) -> ScannedVolume:
-    """Scan an in-memory copy of a volume in which unreadable pages are replaced with zeros."""
+    """Scan an in-memory copy of a volume file in which unreadable pages are replaced with zeros."""
     data, bad_pages = read_skipping_bad_pages(fd, 0, size)
     copy = os.memfd_create("volume")
     try:
@@ -239,7 +243,7 @@ def read_skipping_bad_pages(fd: int, start: int, size: int) -> tuple[bytes, list
 
 
 def scan_volume(fd: int, size: int, name: VolumeName, bad_pages: Sequence[int] = ()) -> ScannedVolume:
-    """Read a volume record by record and verify every block.
+    """Read a volume file record by record and verify every block checksum.
 
     A corrupt record that is followed by a valid one is listed in `damaged`. Corruption at the end is a torn write that
     was never acknowledged, and is excluded from `end`, unless that region has `bad_pages`, which torn writes do not
@@ -288,7 +292,7 @@ def _is_zero(fd: int, start: int, end: int) -> bool:
 
 
 def _next_header(fd: int, position: int, size: int, name: VolumeName) -> int | None:
-    """Return the offset of the first valid header at or after `position`, or None."""
+    """Return the offset of the first valid record header at or after `position`, or None."""
     while position + HEADER_SIZE <= size:
         window = os.pread(fd, SEARCH_WINDOW, position)
         start = window.find(RECORD_MAGIC)
@@ -302,7 +306,7 @@ def _next_header(fd: int, position: int, size: int, name: VolumeName) -> int | N
 
 
 def record_corruption(body: bytes, header: RecordHeader) -> str:
-    """Verify a record body and return a description of any corruption, or `""`. May raise `VersionMismatch`."""
+    """Verify one replica in a volume file; describe any corruption, or return `""`. May raise `VersionMismatch`."""
     if header.kind is RecordKind.TOMBSTONE:
         return ""
     if len(body) != header.size - HEADER_SIZE:

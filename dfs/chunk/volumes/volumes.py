@@ -1,7 +1,8 @@
 """The volumes of one disk: append-only files that pack small replicas (docs/internals/small-files.md).
 
 A record becomes live once its group commit is durable. The in-memory locations are then updated under the lock, which
-is never held during I/O. Files are written or removed only by the group commit's leader, or while commits are paused.
+is never held during I/O. Files are written or removed only by the thread that is running the group commit, or while
+commits are paused.
 """
 
 from __future__ import annotations
@@ -59,7 +60,10 @@ log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class Volume:
-    """One volume. `end` is its durable size; `live` is the size of its live replicas and required tombstones."""
+    """An append-only file that packs small replicas.
+
+    `end` is its durable size. `live` is the size of its undeleted replicas and of the tombstones that are still needed.
+    """
 
     name: VolumeName
     path: Path
@@ -83,7 +87,7 @@ class Volume:
 
 
 class RecordLocation(NamedTuple):
-    """The location of a small replica."""
+    """The volume file that holds a small replica, and the replica's position in it."""
 
     volume: Volume
     offset: int
@@ -91,7 +95,7 @@ class RecordLocation(NamedTuple):
 
 
 class OpenRecord:
-    """An open replica that is stored in a volume (implements dfs.chunk.replicas.ReplicaReader)."""
+    """An open small replica within a shared volume file (implements dfs.chunk.replicas.ReplicaReader)."""
 
     __slots__ = ("_file", "_files", "data", "edges", "fd", "footer", "is_shared", "start")
 
@@ -112,7 +116,7 @@ class OpenRecord:
 
 @dataclass(frozen=True, slots=True)
 class _Write:
-    """A pending append: a replica with its body, or a tombstone if `body` is empty."""
+    """A record waiting to be appended to a volume file: a replica, or a tombstone if `body` is empty."""
 
     handle: ChunkHandle
     moment_ms: int
@@ -122,7 +126,10 @@ class _Write:
 
 
 class VolumeSet:
-    """The volumes of one disk. Thread-safe, but the store must not append and delete one handle concurrently."""
+    """The volumes of one disk: append-only files that each pack many small replicas.
+
+    Thread-safe, but the caller must not append and delete the same chunk concurrently.
+    """
 
     def __init__(self, disk: Disk, *, fsync: bool, volume_size: int = VOLUME_SIZE) -> None:
         self.disk = disk
@@ -143,7 +150,7 @@ class VolumeSet:
     # --- start --------------------------------------------------------------------------------------------
 
     def load(self) -> list[Replica]:
-        """Load all volumes and return the live replicas. A read error marks the disk failed."""
+        """Load the disk's volume files and return the undeleted replicas. A read error marks the disk failed."""
         try:
             replicas = self._load()
             return [] if self.disk.has_failed else replicas  # quarantining a corrupt record can fail the disk
@@ -174,7 +181,10 @@ class VolumeSet:
         return replicas
 
     def _read(self, volume: Volume) -> ScannedVolume:
-        """Read a volume, skipping bad pages if the disk is still writable; raise like `read_volume`."""
+        """List a volume file's records, skipping unreadable pages if the disk is still writable.
+
+        Raise like `read_volume`.
+        """
         read = partial(read_volume, volume.path, volume.index_path, volume.name)
         try:
             return read()
@@ -184,7 +194,7 @@ class VolumeSet:
         return read(skip_bad_pages=True)
 
     def _clean_directory(self) -> list[tuple[VolumeName, Path]]:
-        """Remove incomplete and orphaned index files, and return the volumes in order of number."""
+        """Remove incomplete and orphaned index files, and return the volume files in order of number."""
         names = sorted(entry.name for entry in os.scandir(self.directory))
         found: list[tuple[VolumeName, Path]] = []
         for text in names:
@@ -199,7 +209,7 @@ class VolumeSet:
         return sorted(found, key=lambda item: item[0].number)
 
     def _resume(self, volume: Volume, scan: ScannedVolume) -> None:
-        """Reopen the last volume for appending, truncated after its last valid record."""
+        """Reopen the newest volume file for appending, truncated after its last valid record."""
         if volume.is_full or volume.end >= self._volume_size:
             return
         fd = os.open(volume.path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -214,7 +224,7 @@ class VolumeSet:
         volume.headers = [encode_header(header, volume.name.salt) for header in scan.headers]
 
     def _resolve(self, scans: Sequence[tuple[Volume, ScannedVolume]]) -> list[Replica]:
-        """Find the live record of each handle: the last one in log order, unless a tombstone deletes it."""
+        """Find the current record of each chunk: the last one appended, unless a tombstone deletes it."""
         latest: dict[ChunkHandle, tuple[Volume, RecordHeader]] = {}
         outdated: list[tuple[Volume, int]] = []
         ended: set[tuple[int, int]] = set()
@@ -243,7 +253,10 @@ class VolumeSet:
         return replicas
 
     def _finish_scanned(self, volume: Volume, scan: ScannedVolume) -> None:
-        """Quarantine the corrupt records, and give an inactive volume an index that omits them."""
+        """Quarantine the corrupt records that the startup scan found in a volume file.
+
+        A volume that no longer accepts appends also gets an index file, which omits those records.
+        """
         for header, reason in scan.damaged:
             self._copy_to_quarantine(volume, header, reason)
         is_active = self._active is not None and self._active[0] is volume
@@ -256,7 +269,7 @@ class VolumeSet:
             self._finish(volume)
 
     def _sync_recovered(self, fd: int, end: int, scan: ScannedVolume) -> None:
-        """Rewrite and fsync the last batch, the only one that an earlier process may have left unsynced."""
+        """Rewrite and fsync the last group commit in a volume file, which a crash may have left unsynced."""
         if self._fsync:
             rewrite_pages(fd, max(0, end - 2 * BATCH_SIZE_MAX), end, scan.bad_pages)
             os.fdatasync(fd)
@@ -276,7 +289,7 @@ class VolumeSet:
         while True:
             location = self._locations.get(handle)
             if location is None:
-                raise ChunkNotFound(f"the volumes of {self.disk.path} hold no replica of chunk {id_text(handle)}")
+                raise ChunkNotFound(f"the volume files on {self.disk.path} hold no replica of chunk {id_text(handle)}")
             try:
                 file = self._opened(location.volume)
             except FileNotFoundError:
@@ -305,7 +318,7 @@ class VolumeSet:
         return self._files.put(number, file, partial(self._volumes.__contains__, number))
 
     def reopen(self, handle: ChunkHandle) -> None:
-        """Evict the cached descriptor of a replica's volume, so that the next read reopens the file."""
+        """Evict the cached descriptor of the volume file that holds a replica, so that the next read reopens it."""
         location = self._locations.get(handle)
         if location is not None:
             self._files.evict(location.volume.name.number)
@@ -324,7 +337,7 @@ class VolumeSet:
         self._group_commit.submit(writes, sum(HEADER_SIZE + len(data) + len(footer) for _, data, footer in records))
 
     def delete(self, handle: ChunkHandle, now_ms: int) -> None:
-        """Durably append a tombstone for a replica, which turns its record into garbage. Raise like `append`."""
+        """Delete a replica by durably appending a tombstone; compaction frees the space. Raise like `append`."""
         self._group_commit.submit((_Write(handle, now_ms),), HEADER_SIZE)
 
     def delete_all(self, handles: Sequence[ChunkHandle], now_ms: int) -> None:
@@ -335,17 +348,17 @@ class VolumeSet:
 
     def _check_usable(self) -> None:
         if self._is_closed:  # a writer outlived the shutdown; another daemon may own the directory by now
-            raise DiskFailed(f"the volumes of {self.disk.path} are closed; this chunk server is stopping")
+            raise DiskFailed(f"the volume files on {self.disk.path} are closed; this chunk server is stopping")
         self.disk.check_space(0)
 
     def _commit(self, batch: list[_Write]) -> None:
-        """Append a batch with one fsync. Its records become live only after the fsync."""
+        """Append a batch of replicas and tombstones with one fsync. They take effect only after the fsync."""
         self._append_with_ballast(
             partial(self._append_all, batch), are_deletions=not any(write.body for write in batch)
         )
 
     def _append_with_ballast(self, append: Callable[[], None], *, are_deletions: bool) -> None:
-        """Call `append`. If a batch of deletions fails on a full disk, release ballast and retry."""
+        """Call `append`. If tombstones do not fit on a full disk, shrink the preallocated ballast file and retry."""
         while True:
             try:
                 append()
@@ -362,7 +375,10 @@ class VolumeSet:
             self._append_records(*self._writable(), records)
 
     def _header(self, write: _Write) -> RecordHeader | None:
-        """Return the header for a write, with offset 0 as a placeholder, or None if the replica is already deleted."""
+        """Return the record header for a pending append, with offset 0 as a placeholder.
+
+        Return None for a tombstone whose replica is already deleted.
+        """
         handle = write.handle
         if write.body:
             return RecordHeader(RecordKind.REPLICA, 0, handle, write.length, write.crc, write.moment_ms)
@@ -375,7 +391,7 @@ class VolumeSet:
     def _append_records(
         self, volume: Volume, fd: int, records: Sequence[tuple[RecordHeader, tuple[Buffer, ...]]]
     ) -> None:
-        """Append records to the active volume, fsync it and update the locations. May raise `OSError`."""
+        """Append records to the current volume file, fsync it and record their locations. May raise `OSError`."""
         heads: list[tuple[RecordHeader, bytes]] = []
         buffers: list[Buffer] = []
         end = volume.end
@@ -410,7 +426,10 @@ class VolumeSet:
         location.volume.replica_count -= 1
 
     def _write_durably(self, volume: Volume, fd: int, buffers: list[Buffer]) -> None:
-        """Append and fsync. On an error, truncate; if the fsync or the truncate failed, stop writing to the volume."""
+        """Append to a volume file and fsync it. On an error, truncate the file to its previous size.
+
+        If the fsync or the truncation failed, the file is never written again.
+        """
         is_written = False
         try:
             _write_all(fd, buffers, volume.end)
@@ -432,7 +451,7 @@ class VolumeSet:
     # --- volume lifecycle -----------------------------------------------------------------------------------
 
     def _writable(self) -> tuple[Volume, int]:
-        """Return the active volume and its descriptor, creating a volume if needed. May raise `OSError`."""
+        """Return the volume file open for appending and its descriptor, creating one if needed. May raise `OSError`."""
         if self._active is not None and self._active[0].end >= self._volume_size:
             self._retire()
         if self._active is None:
@@ -454,7 +473,7 @@ class VolumeSet:
         return self._active
 
     def _retire(self) -> None:
-        """Close the active volume for writing and write its index."""
+        """Stop appending to the current volume file, and write its index file."""
         if self._active is None:
             return
         volume, fd = self._active
@@ -464,7 +483,7 @@ class VolumeSet:
         self._finish(volume)
 
     def _finish(self, volume: Volume) -> None:
-        """Mark a volume full and write its index. If that fails, the next startup scans the volume."""
+        """Mark a volume file as full and write its index file. Without the index, the next startup scans it."""
         temporary = volume.path.with_suffix(_TEMPORARY)
         try:
             self._write_private(temporary, encode_index(volume.headers, volume.end))
@@ -484,13 +503,13 @@ class VolumeSet:
     # --- compaction (dfs.chunk.volumes.compaction decides when) -----------------------------------------------------
 
     def compaction_candidate(self) -> Volume | None:
-        """Return the best candidate for compaction, or None."""
+        """Return the volume file that should be compacted next, or None if none qualifies."""
         with self._lock:
             worth = [volume for volume in self._volumes.values() if volume.is_worth_compacting]
             return max(worth, key=self._urgency, default=None)
 
     def _urgency(self, volume: Volume) -> tuple[bool, bool, int, int]:
-        """Return the sort key for compaction; the greatest goes first. The caller holds the lock.
+        """Return a volume file's compaction priority; the greatest goes first. The caller holds the lock.
 
         Volumes with superseded records come first, then those without live replicas and with the fewest tombstones to
         move, because a full disk has little space for moved records.
@@ -500,19 +519,19 @@ class VolumeSet:
         return volume.has_outdated, is_empty, -tombstones if is_empty else 0, volume.end - volume.live
 
     def restore_ballast(self) -> None:
-        """Restore the ballast that reserves space for deletions on a full disk."""
+        """Regrow the ballast file, which reserves space for writing tombstones on a full disk."""
         with self._group_commit.paused():
             if not self._is_closed:
                 self._ballast.restore()
 
     def headers(self, volume: Volume) -> list[RecordHeader]:
-        """Return the record headers of a full volume; raise like `read_volume`."""
+        """Return the record headers of a full volume file; raise like `read_volume`."""
         if volume.headers:  # the index could not be written, and scanning the volume may fail
             return list(decode_index(encode_index(volume.headers, volume.end))[0])
         return self._read(volume).headers
 
     def is_needed(self, volume: Volume, header: RecordHeader) -> bool:
-        """Return whether a record must be moved before its volume is removed."""
+        """Return whether compaction must preserve a record: a live replica, or a tombstone that is still needed."""
         if header.offset >= volume.end:  # never committed: both its fsync and the truncation failed
             return False
         if header.kind is RecordKind.TOMBSTONE:
@@ -521,7 +540,7 @@ class VolumeSet:
         return location is not None and location.volume is volume and location.offset == header.offset
 
     def move(self, source: Volume, records: Sequence[tuple[RecordHeader, bytes]]) -> None:
-        """Durably append to the active volume those `records` of `source` that are still needed."""
+        """Durably copy the still needed `records` from the volume file `source` to the one open for appending."""
         are_deletions = all(header.kind is RecordKind.TOMBSTONE for header, _ in records)
         with self._group_commit.paused():
             self._append_with_ballast(partial(self._move, source, records), are_deletions=are_deletions)
@@ -543,7 +562,7 @@ class VolumeSet:
                 raise
 
     def remove(self, volume: Volume) -> bool:
-        """Remove a volume if it has no live replicas, and return whether it was removed."""
+        """Delete a volume file if it has no live replicas, and return whether it was deleted."""
         with self._group_commit.paused():
             self._check_usable()
             if volume.replica_count:
@@ -565,7 +584,7 @@ class VolumeSet:
     # --- damage -----------------------------------------------------------------------------------------------
 
     def held_by(self, volume: Volume) -> list[RecordHeader]:
-        """Return headers, without CRC and timestamp, for the live replicas in `volume`."""
+        """Return record headers, without CRC and timestamp, for the live replicas in a volume file."""
         with self._lock:
             return [
                 _header_at(handle, location)
@@ -574,7 +593,10 @@ class VolumeSet:
             ]
 
     def forget(self, handle: ChunkHandle) -> None:
-        """Drop a replica whose tombstone could not be written. A restart finds it until its volume is compacted."""
+        """Drop a replica from memory only, because its tombstone could not be written.
+
+        The replica reappears after a restart, unless its volume file has been compacted by then.
+        """
         with self._lock:
             location = self._locations.pop(handle, None)
             if location is not None:
