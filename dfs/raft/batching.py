@@ -16,7 +16,7 @@ BACKOFF_MAX = 63  # backoff limit: the number of delays skipped between two atte
 
 
 class BatchDelay:
-    """The state of the batching delay. Times are local monotonic seconds."""
+    """Decides whether the next Raft log entry waits to batch more commands. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._begun_s: float | None = None  # creation time of the oldest entry in flight
@@ -36,9 +36,9 @@ class BatchDelay:
         self._decided += count
 
     def all_applied(self, waiting: int, now_s: float) -> bool:
-        """Record that no entry is in flight, and return whether the `waiting` commands should wait for more.
+        """Record that all log entries are applied; return whether to delay the next one to batch more commands.
 
-        If so, the caller must call `waited` after `BATCH_WAIT_S`.
+        `waiting` is the number of commands already queued. On True, the caller must call `waited` after `BATCH_WAIT_S`.
         """
         if self._begun_s is None:
             return False
@@ -48,7 +48,7 @@ class BatchDelay:
         return not self.is_enough(waiting)
 
     def _may_try(self) -> bool:
-        """Return whether the backoff allows a delay after a fast entry."""
+        """Return whether to try a batching delay after an entry that committed quickly, subject to backoff."""
         if self._skips_left:
             self._skips_left -= 1
             return False
@@ -58,6 +58,6 @@ class BatchDelay:
         return waiting >= self._enough
 
     def waited(self) -> None:
-        """Record that the delay timed out. Commands that arrive later go into a later entry."""
+        """Record that the batching delay expired before enough commands arrived, and increase its backoff."""
         self._enough = 0
         self._backoff = self._skips_left = min(2 * self._backoff + 1, BACKOFF_MAX)

@@ -81,7 +81,7 @@ def write_checkpoint(path: Path, head: CheckpointHead, pieces: Iterable[bytes], 
         put(MAGIC)
         for piece in _with_head(head, pieces):
             if len(piece) > FRAME_SIZE_MAX:
-                raise AssertionError(f"a state piece of {len(piece)} bytes exceeds the limit of {FRAME_SIZE_MAX}")
+                raise AssertionError(f"a checkpoint frame of {len(piece)} bytes exceeds the limit of {FRAME_SIZE_MAX}")
             put(_FRAME.pack(len(piece), crc32c(piece)))
             put(piece)
         put(_FRAME.pack(_TRAILER, 0))
@@ -97,7 +97,10 @@ def _with_head(head: CheckpointHead, pieces: Iterable[bytes]) -> Iterator[bytes]
 
 
 def read_frames(path: Path) -> Generator[bytes]:
-    """Yield the frames, header first, or raise `StorageCorrupt`. The file is verified only after the last frame."""
+    """Yield the checksummed frames of a checkpoint file, header first, or raise `StorageCorrupt`.
+
+    The digest of the whole file is verified only after the last frame.
+    """
     digest = hashlib.blake2b(digest_size=_DIGEST_SIZE)
     with path.open("rb") as file:
         magic = file.read(len(MAGIC))
@@ -128,9 +131,9 @@ def verify_checkpoint(path: Path) -> CheckpointHead:
 
 
 def open_checkpoint(path: Path) -> tuple[CheckpointHead, Generator[bytes]]:
-    """Return the header and a generator of the state's pieces. Both this call and the generator raise `StorageCorrupt`.
+    """Return a checkpoint's header and a generator of the serialized state, piece by piece.
 
-    The file is verified only when the generator is exhausted.
+    Both this call and the generator raise `StorageCorrupt`. The file is verified only when the generator is exhausted.
     """
     frames = read_frames(path)
     frame = next(frames, None)
@@ -144,7 +147,7 @@ def open_checkpoint(path: Path) -> tuple[CheckpointHead, Generator[bytes]]:
 
 
 def read_pieces(path: Path) -> Iterator[bytes]:
-    """Yield the state's pieces from a checkpoint that has passed `verify_checkpoint`."""
+    """Yield the serialized state, piece by piece, from a checkpoint that has passed `verify_checkpoint`."""
     return open_checkpoint(path)[1]
 
 
@@ -247,7 +250,7 @@ class CheckpointWriter:
         return not status
 
     def stop(self) -> None:
-        """Kill the child, if any, and delete its unfinished checkpoint."""
+        """Kill the child process that is writing a checkpoint, if any, and delete its unfinished file."""
         child, self._child = self._child, 0
         if child:
             with contextlib.suppress(ProcessLookupError, ChildProcessError):
@@ -262,7 +265,7 @@ class CheckpointWriter:
 def _run_child(
     directory: CheckpointDirectory, head: CheckpointHead, dump: Callable[[], Iterator[bytes]], parent: int
 ) -> None:
-    """Write and publish the checkpoint in the child process, then exit."""
+    """In the forked child process, write the checkpoint, rename it into place and exit."""
     status = _EXIT_NOT_OS
     try:
         signal.set_wakeup_fd(-1)
@@ -283,7 +286,7 @@ def _run_child(
 
 
 def _while_child_of(parent: int, pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the pieces, but raise as soon as the parent has exited, so that an orphan stops working."""
+    """Yield the serialized state, but raise once the parent process has exited, so that the child stops too."""
     for piece in pieces:
         _check_parent(parent)
         yield piece
@@ -323,7 +326,10 @@ class CheckpointSender:
 
 
 class CheckpointReceiver:
-    """A collector of one checkpoint's pieces. A gap or a piece of another checkpoint abandons the transfer."""
+    """Assembles a checkpoint file from the byte ranges that the leader sends.
+
+    A gap, or a range of a different checkpoint, abandons the transfer.
+    """
 
     def __init__(self, directory: CheckpointDirectory) -> None:
         self._directory = directory
@@ -332,7 +338,7 @@ class CheckpointReceiver:
         self._index = self._offset = self._synced = 0
 
     def take(self, piece: CheckpointPiece) -> Path | None:
-        """Write a piece. After the last one, return the path of the temporary file, fsynced but not verified."""
+        """Write a received range of a checkpoint. After the last, return the temporary file, fsynced but unverified."""
         if piece.offset == 0:
             self.close()
             self._file, self._index, self._offset, self._synced = self._draft.open("wb"), piece.index, 0, 0
@@ -374,7 +380,7 @@ class Installation:
             self.loading = _SingleStepLoading(machine.load, self._pieces)
 
     def close(self) -> None:
-        """Abandon the installation."""
+        """Stop loading the received checkpoint."""
         self._pieces.close()
 
 

@@ -92,14 +92,17 @@ class Outbox(Protocol):
     """The queue for messages to other masters."""
 
     def put(self, peer: str, message: RaftMessage, needed: int) -> bool:
-        """Queue a message until journal record `needed` is durable; return False if the peer is disconnected."""
+        """Queue a message, to be sent once the local journal is fsynced up to record number `needed`.
+
+        Return False if the peer is disconnected.
+        """
 
     def backlog(self, peer: str) -> int:
         """Return the number of bytes queued for a peer."""
 
 
 class Node(LibraryNode):  # type: ignore[misc]  # the library has no types
-    """The library's handle for a master, interned so that dictionary lookups use fast identity hashing."""
+    """pysyncobj's handle for a master, interned so that dictionary lookups use fast identity hashing."""
 
     id = ""  # a plain attribute instead of the library's property
     _known: ClassVar[dict[str, Node]] = {}
@@ -254,7 +257,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     # --- ticks -----------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Run the library once: elect, commit, apply and append. Call again while `has_more_work` is true."""
+        """Run one pysyncobj tick: elect, commit, apply and append. Call again while `has_more_work` is true."""
         self._check_running()
         self._has_new_acks = False
         self._onTick(0)
@@ -265,7 +268,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def needs_full_turn(self) -> bool:
-        """Whether an election, a checkpoint installation or a retransmission is pending."""
+        """Whether the node must run its whole main loop: an election, checkpoint load or retransmission is pending."""
         if self.may_campaign or self._installation is not None or self._leftover is not None:
             return True
         return self.sent_index == 0 and self._SyncObj__raftState == LEADER
@@ -276,7 +279,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def is_turn_due(self) -> bool:
-        """Whether a tick has work other than timers, which the node runs every heartbeat interval anyway."""
+        """Whether `tick` has work to do now. Timers do not count, since they run every heartbeat interval anyway."""
         if self.has_more_work or self.may_campaign:
             return True
         return self.is_leader and (
@@ -297,7 +300,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     # --- incoming messages -----------------------------------------------------------------------------------
 
     def step(self, peer: str, message: RaftMessage) -> None:
-        """Deliver a message that has passed the filter to the library."""
+        """Deliver a Raft message that `MessageFilter` has validated to pysyncobj."""
         if isinstance(message, Append):
             previous = {"prevLogIdx": message.previous_index, "prevLogTerm": message.previous_term}
             self.follow(peer, message.term, message.commit_index, **previous, entries=message.entries)
@@ -313,10 +316,10 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self._deliver(peer, "response_vote", term=message.term)
 
     def _deliver_reply(self, peer: str, message: AppendReply) -> None:
-        """Pass a follower's reply to the library.
+        """Pass a follower's AppendEntries reply to pysyncobj.
 
         After an acknowledgement the library rewinds the follower's next index to the acknowledged entry, and would
-        retransmit everything in flight. Links are ordered and reliable, so the next index is put back.
+        retransmit everything in flight. Connections are ordered and reliable, so the next index is put back.
         """
         node, next_indexes = self._nodes[peer], self._SyncObj__raftNextIndex
         unsent = next_indexes.get(node, 0)
@@ -327,7 +330,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self._has_new_acks = True
 
     def follow(self, peer: str, term: int, commit_index: int, **entries: Any) -> None:
-        """Deliver an AppendEntries. Without `entries`, it only sets the leader and the commit index."""
+        """Deliver an AppendEntries to pysyncobj. Without `entries`, it only sets the leader and the commit index."""
         self._deliver(peer, "append_entries", term=term, commit_index=commit_index, **entries)
 
     def _deliver(self, peer: str, kind: str, **fields: Any) -> None:
@@ -340,7 +343,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     # --- outgoing messages -----------------------------------------------------------------------------------
 
     def _send(self, peer: str, message: dict[str, Any]) -> bool:
-        """Translate a message from the library to the wire format and queue it."""
+        """Translate an outgoing pysyncobj message to the dfs wire format and queue it."""
         journal, kind = self.journal, message["type"]
         if kind == "append_entries":
             if message.get("serialized", message) is None:  # no checkpoint piece available: stop the library polling
@@ -365,7 +368,10 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return self.serials[peer]
 
     def _send_entries(self, peer: str, previous: int, previous_term: int, entries: list[Entry]) -> bool:
-        """Send entries without waiting for the local fsync; `MessageFilter` delays their acknowledgements instead."""
+        """Send entries to a follower without waiting for the leader's own fsync.
+
+        This is safe because `MessageFilter` holds back the follower's acknowledgement until that fsync is done.
+        """
         journal, serial = self.journal, self._next_serial(peer)
         total = journal.sums.at(previous)
         start, total = (0, 0) if total is None else (journal.sums.start, total)
@@ -422,7 +428,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     # --- actions ---------------------------------------------------------------------------------------------
 
     def propose(self, commands: list[bytes], done: Callable[[list[Any] | None, int], None]) -> None:
-        """Queue commands as one log entry. `done` receives their results, or None and the library's error code."""
+        """Queue commands as one log entry. `done` receives their results, or None and pysyncobj's error code."""
         self._applyCommand(encode_commands(commands), done)
 
     def replicate(self) -> None:
@@ -442,17 +448,21 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self._send_new_entries(self._preferred)
 
     def _choose_preferred(self) -> None:
-        """Choose the connected followers with the highest match index, keeping the previous choice on a tie."""
+        """Choose the followers that get new entries first: just enough for a quorum, by highest match index.
+
+        Only connected followers qualify. On a tie, the previous choice is kept.
+        """
         held, connected = self._SyncObj__raftMatchIndex, self._SyncObj__connectedNodes
         peers = [peer for peer, node in self._nodes.items() if node in connected]
         peers.sort(key=lambda peer: (held[self._nodes[peer]], peer in self._preferred), reverse=True)
         self._preferred, self._is_preferred_current = peers[: (len(self._nodes) + 1) // 2], True
 
     def _send_new_entries(self, peers: Iterable[str]) -> None:
-        """Have the library send AppendEntries to those of `peers` that have unsent entries.
+        """Have pysyncobj send AppendEntries to those of `peers` that have unsent entries.
 
         The library can only send to all connected followers, and restarts its heartbeat timer when it does. So the
-        other followers appear disconnected during the call, and the timer is restored for their sake.
+        other followers appear disconnected during the call, and the timer is restored so that their heartbeats are not
+        delayed.
         """
         connected, next_indexes = self._SyncObj__connectedNodes, self._SyncObj__raftNextIndex
         last, heartbeat_at_s = self.journal.last_index, self._SyncObj__newAppendEntriesTime
@@ -595,7 +605,10 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return head.index > self.applied_index and self.journal.term_at(head.index) != head.last[2]
 
     def _install_step(self, installation: Installation) -> None:
-        """Run one loading step. After the last one, publish the file, replace journal and state, and acknowledge."""
+        """Load the next part of a checkpoint received from the leader.
+
+        After the last part, rename the file into place, replace the journal and the state, and acknowledge.
+        """
         try:
             if not installation.loading.step():
                 return
@@ -667,7 +680,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             journal.append(*head.last)
 
     def _loaded(self, index: int) -> None:
-        """Update the indexes after the state machine has loaded the checkpoint at `index`."""
+        """Update the applied and commit indexes after the state machine has loaded the checkpoint at `index`."""
         try:
             check_level(self.machine)
         except VersionMismatch as error:
@@ -689,7 +702,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self.journal.release(kept[-2] - 1)
 
     def _compact_before(self, index: int) -> None:
-        """Drop old entries from memory, keeping a tail before `index` for followers that lag slightly."""
+        """Drop old log entries from memory, but keep some before `index` for followers that lag slightly."""
         journal = self.journal
         position = index - journal.first_index
         oldest = max(0, position - KEEP_ENTRIES)

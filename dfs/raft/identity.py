@@ -24,9 +24,11 @@ _DISK_ID_SIZE = 8  # random bytes
 
 
 class Known(msgspec.Struct, frozen=True):
-    """The last known disk of another master. The ID `disk` is empty until reported; `generation` counts its disks.
+    """What this master knows about another master's data directory, to detect a replaced or rolled back disk.
 
-    `seen` is the highest (term, last log index) observed on it, and `run` the process it was observed on (`Life.run`).
+    `disk` is the directory's random ID, empty until reported. `generation` counts the disks that the master has had.
+    `seen` is the highest (term, last log index) that it has reported, and `run` identifies the process that reported
+    it.
     """
 
     disk: str = ""
@@ -48,9 +50,10 @@ _DECODER: msgspec.json.Decoder[_Content] = msgspec.json.Decoder(_Content)
 
 
 class Identity:
-    """This master's `disk` ID and its records of the `others`, by name. `listed` names the masters in cluster.ini.
+    """The IDs of this master's data directory (`disk`) and of the other masters' (`others`, by name).
 
-    `seen` holds the highest (term, last log index) that this process has observed on each other master.
+    They are stored in identity.json. `listed` names the masters in cluster.ini. `seen` holds the highest (term, last
+    log index) that this process has observed on each other master.
     """
 
     def __init__(self, directory: Path, name: str, listed: Collection[str], *, is_member: bool, fsync: bool) -> None:
@@ -62,7 +65,10 @@ class Identity:
         self._load()
 
     def _load(self) -> None:
-        """Read the file, or create it. A member upgraded from a version without the file trusts cluster.ini once."""
+        """Read identity.json, or create it.
+
+        A voting master that was upgraded from a version without this file takes the list of masters from cluster.ini.
+        """
         try:
             content = _DECODER.decode(self._path.read_bytes())
         except FileNotFoundError:
@@ -78,19 +84,19 @@ class Identity:
         self.disk, self.generation, self.others = content.disk, content.generation, content.masters
 
     def renew(self) -> None:
-        """Generate and save a new disk ID."""
+        """Generate and save a new random ID for this master's data directory (its disk ID)."""
         self.disk = os.urandom(_DISK_ID_SIZE).hex()
         self.save()
 
     def reset_disk_id(self) -> None:
-        """Take a new disk ID and forget those of the others, whose disks may have been replaced since the copy."""
+        """Give a copied data directory a new ID, and forget the other masters' disk IDs, which may be outdated."""
         self.is_member = False
         self.generation, self.others = 0, dict.fromkeys(self.others, Known())
         self.renew()
 
     @property
     def disks(self) -> dict[str, tuple[int, str]]:
-        """The generation and disk ID of each other master, by name."""
+        """For each other master by name: how many data directories it has had, and the ID of the current one."""
         return {name: (known.generation, known.disk) for name, known in self.others.items()}
 
     def save(self) -> None:
@@ -126,7 +132,7 @@ class Identity:
             self.save()
 
     def record_disk(self, peer: str, introduction: Life) -> None:
-        """Durably record a master's disk ID, replacing the previous one."""
+        """Durably record the ID of another master's data directory, replacing the previous one."""
         known = self.others.get(peer, Known())
         if known.disk != introduction.disk:
             self.seen.pop(peer, None)
@@ -136,13 +142,16 @@ class Identity:
             self.save()
 
     def record_process(self, peer: str, introduction: Life) -> None:
-        """Remember which process of a master is connected."""
+        """Record the random process ID that a peer sent on connecting, so that its next restart can be detected."""
         known = self.others.get(peer)
         if known is not None and known.disk == introduction.disk:
             self.others[peer] = msgspec.structs.replace(known, run=introduction.run)
 
     def merge_disk_ids(self, introduction: Life) -> None:
-        """Merge the disk IDs that a peer reports. A joining master has none or stale ones, and adopts the newest."""
+        """Merge the data directory IDs that a peer knows for all masters.
+
+        A master that is still joining has none or stale ones, and adopts the newest.
+        """
         before = self.generation, dict(self.others)
         for name, (generation, disk) in introduction.masters.items():
             if name == self._name:
@@ -156,7 +165,7 @@ class Identity:
             self.save()
 
     def is_replaced(self, peer: str, introduction: Life) -> bool:
-        """Return whether the peer claims membership with a disk that is known to have been replaced."""
+        """Return whether a peer claims to be a voting member although its disk is known to have been replaced."""
         known = self.others.get(peer, Known())
         if not introduction.is_member or known.disk in ("", introduction.disk):
             return False

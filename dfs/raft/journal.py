@@ -77,7 +77,10 @@ class _Release:
 
 @dataclass(frozen=True, slots=True)
 class _MarkDue:
-    """A request for the writer thread to add an fsync marker (MARK) after a batch that the event loop wrote."""
+    """A request for the writer thread to append a MARK record, which states how much of the file is fsynced.
+
+    It is queued after a batch that the event loop thread wrote itself.
+    """
 
 
 def sync_directory(directory: Path) -> None:
@@ -235,7 +238,7 @@ class Journal:
         return end
 
     def _restore_checksums(self, before: records.SegmentNote | None) -> None:
-        """Recompute the running checksum of the replayed log; `before` holds the checksum of deleted segments."""
+        """Recompute the running checksum of the log at startup; `before` has its value for deleted segment files."""
         if before is not None and before.sum_start and before.last_index + 1 == self.first_index:
             self.sums.adopt(before.sum_start, before.last_index, before.sum, self.entries)
         else:
@@ -261,10 +264,10 @@ class Journal:
         return head
 
     def _adopt_tail(self, path: Path, data: bytes, marked: int, end: int) -> None:
-        """Make the replayed tail durable, and log a warning if it is torn.
+        """Fsync the end of the last journal segment at startup, and log a warning if it has a torn write.
 
-        A killed process may have left the tail in the page cache only. Everything after the last MARK is rewritten,
-        because after a failed fsync the kernel marks pages clean that never reached the disk.
+        A killed process may have left that data in the page cache only. Everything after the last fsync marker (MARK
+        record) is rewritten, because after a failed fsync the kernel marks pages clean that never reached the disk.
         """
         if data.count(0, end) != len(data) - end:
             _log.warning("journal_tail_cut", file=str(path), offset=end)
@@ -296,7 +299,10 @@ class Journal:
         return self.entries[position][2] if 0 <= position < len(self.entries) else None
 
     def slice(self, start: int, stop: int | None) -> list[Entry]:
-        """Return entries by list position, up to the slice limits. A range of one or two is never shortened."""
+        """Return the log entries at list positions [`start`, `stop`), capped by SLICE_ENTRIES_MAX and SLICE_SIZE_MAX.
+
+        A range of one or two entries is never shortened.
+        """
         stop = len(self.entries) if stop is None else stop
         found = self.entries[start : min(stop, start + SLICE_ENTRIES_MAX)]
         if len(found) <= 2:  # a checkpoint needs two entries, whatever their size
@@ -334,7 +340,7 @@ class Journal:
         self._put(Kind.RESET, 0, 0)
 
     def forget(self, count: int) -> None:
-        """Drop the first `count` entries from memory. They stay on disk until `release`."""
+        """Drop the first `count` log entries from memory. They stay on disk until `release` deletes their segments."""
         if count > 0:
             del self.entries[:count]
             self.sums.forget_before(self.first_index)
@@ -350,7 +356,7 @@ class Journal:
             self.vote_sequence = self.sequence
 
     def raise_format(self) -> None:
-        """Start a format 2 segment, so that versions that cannot interpret the log refuse to open it."""
+        """Switch the journal to format 2, so that older versions of dfs, which would misread it, refuse to start."""
         if self.format != FORMAT_NEWEST:
             self.format = FORMAT_NEWEST
             self._put(Kind.VOTE, self.term, 0, (self.vote or "").encode())
@@ -374,10 +380,10 @@ class Journal:
         self._writer = writer
 
     def flush(self) -> bool:
-        """Write and fsync the buffered records.
+        """Write and fsync the buffered journal records; return True if that was done on the calling thread.
 
-        Return True if that was done inline, in which case the callback has run. Otherwise the writer thread gets the
-        records, immediately or with its next batch.
+        In that case the completion callback has already run. Otherwise the writer thread gets the records, immediately
+        or with its next batch.
         """
         if self._buffer and not (self._is_writing or self._is_stopped) and self._failure is None:
             batch = self._take_buffer()
@@ -389,7 +395,7 @@ class Journal:
 
     @property
     def is_disk_fast(self) -> bool:
-        """Whether fdatasync is fast enough for `flush` to write inline."""
+        """Whether fdatasync is fast enough for `flush` to run it on the event loop thread."""
         return self._sync_latency_s < self.inline_sync_s
 
     @property
@@ -398,7 +404,7 @@ class Journal:
         return bool(self._buffer)
 
     def _write_inline(self, batch: _Batch) -> bool:
-        """Write a small batch on this thread; return False if the writer thread must write it."""
+        """Write and fsync a few records on the event loop thread; return False if the writer thread must do it."""
         if not self.is_disk_fast or len(batch.data) > INLINE_SIZE_MAX or not self._disk.acquire(blocking=False):
             return False
         try:
@@ -520,7 +526,10 @@ class Journal:
         self._needs_mark = False
 
     def _mark(self) -> bytes:
-        """Return an fsync marker (MARK record) for the data already on disk. It does not cover its own batch."""
+        """Encode a MARK record, which stores the fsynced offset of the segment file and the commit index.
+
+        The offset excludes the batch of records that the MARK is written with.
+        """
         committed = self.committed  # read first: a truncation lowers `durable_index` before new entries are committed
         return encode_record(Kind.MARK, self._synced_offset, min(committed, self.durable_index), salt=self._salt)
 
@@ -571,7 +580,10 @@ class Journal:
             self._preparer = preparer
 
     def _save_segment_info(self, number: int, spare: Path) -> None:
-        """Record a segment's file handle in segments.json before the segment is renamed (see dfs.raft.records)."""
+        """Record a new segment file's handle (name_to_handle_at) in segments.json, before it is renamed into place.
+
+        This lets the master detect that it was started from a copy of its journal (see dfs.raft.records).
+        """
         (start, value), last = self._written_sum, self._written_last
         info = records.SegmentNote(
             number=number, handle=records.handle_of(spare), sum_start=start, last_index=last, sum=value

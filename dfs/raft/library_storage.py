@@ -41,14 +41,14 @@ class LibraryJournal:
         return self._journal.vote
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """Store the commit index with the next batch. Raft does not require it, but it helps detect divergence."""
+        """Store the commit index with the next journal write. Raft does not need it, but it helps detect divergence."""
         self._journal.committed = index
 
     def getRaftCommitIndex(self) -> int:
         return max(1, self._journal.committed)
 
     def onOneSecondTimer(self) -> None:
-        """Do nothing: batches write all state."""
+        """Do nothing: the journal saves all its state with each write, so it needs no periodic flush."""
 
 
 class LibraryCheckpoints:
@@ -96,7 +96,10 @@ class LibraryCheckpoints:
         return piece, piece.offset == 0, piece.is_last
 
     def setTransmissionData(self, piece: CheckpointPiece) -> bool:
-        """Store a piece; the last one starts the installation. Return False, so that the library loads nothing."""
+        """Store part of a checkpoint from the leader; the last part starts loading it.
+
+        Always return False, so that pysyncobj does not load the checkpoint itself.
+        """
         if not self._engine.is_installing:
             draft = self.receiver.take(piece)
             if draft is not None:
@@ -104,7 +107,10 @@ class LibraryCheckpoints:
         return False
 
     def cancelTransmisstion(self, node: Any) -> None:
-        """Do nothing: the library also calls this for paused and skipped followers. `Engine.peer_lost` cancels."""
+        """Do nothing: pysyncobj also calls this for followers that are only paused or skipped.
+
+        `Engine.peer_lost` cancels the checkpoint transfer when a follower really disconnects.
+        """
 
     def cancel(self, peer: str) -> None:
         sender = self._senders.pop(peer, None)

@@ -8,7 +8,8 @@ before its proof has been verified.
     dialer -> acceptor   proof      the same proof with the dialer's label
 
 The version is always 1; any other is rejected. Feature level 1 sends `features` as 0 and ignores it. `INTRODUCES` means
-that this side sends a `Life` first, expects one in return, and skips unknown message types.
+that this side first sends a message that identifies its process and disk (`wire.Life`), expects one in return, and
+skips unknown message types.
 
 Each later frame is `u32 size, body, 16-byte keyed BLAKE2b over (counter, body)`. Keys are per connection and direction,
 so forged, replayed, reordered and dropped frames are detected.
@@ -230,7 +231,7 @@ class Link(asyncio.Protocol):
 
     @property
     def sends_introduction(self) -> bool:
-        """Whether the peer begins with an introduction (`wire.Life`), which identifies its process and disk."""
+        """Whether the peer's first message identifies its process and disk (`wire.Life`). Older versions omit it."""
         return self._session.features >= INTRODUCES
 
     def welcome(self) -> None:
@@ -243,13 +244,16 @@ class Link(asyncio.Protocol):
         return self._waiting_size + (self._transport.get_write_buffer_size() if self._transport else 0)
 
     def queue(self, needed: int, encoded: bytes) -> None:
-        """Queue a message for the first `flush` after journal record `needed` is durable."""
+        """Queue a message for the first `flush` after the local journal is fsynced up to record number `needed`."""
         self.has_waiting = True
         self._waiting.append((needed, encoded))
         self._waiting_size += len(encoded)
 
     def send_now(self, needed: int, durable: int, encoded: bytes) -> None:
-        """Send a message immediately if record `needed` is durable and the queue is empty; else queue and flush."""
+        """Send a message now if the journal is fsynced up to record number `needed` and no other is queued.
+
+        Otherwise queue the message and call `flush`.
+        """
         if self.has_waiting or needed > durable:
             self.queue(needed, encoded)
             self.flush(durable)
@@ -258,7 +262,7 @@ class Link(asyncio.Protocol):
             self.sent_at_s = time.monotonic()
 
     def flush(self, durable: int) -> None:
-        """Send the queued messages whose journal records are durable, in as few frames as the size goal allows."""
+        """Send the queued messages that no longer wait for a journal fsync, several per frame."""
         if not self._waiting or self._transport is None or self._transport.is_closing():
             return
         if len(self._waiting) == 1 and self._waiting[0][0] <= durable:

@@ -46,7 +46,7 @@ def _exit_process(_error: DfsError) -> NoReturn:
 
 
 class _Proposal:
-    """A command and the waiter for its result."""
+    """A proposed command and the callback object that receives its result."""
 
     __slots__ = ("command", "waiter")
 
@@ -55,7 +55,7 @@ class _Proposal:
 
 
 class _FutureWaiter:
-    """A `Waiter` backed by a future. Cancelling the future cancels the waiter."""
+    """A completion callback (`Waiter`) that resolves a future. Cancelling the future cancels the operation."""
 
     def __init__(self, deadline_s: float) -> None:
         self.deadline_s = deadline_s
@@ -73,7 +73,7 @@ class _FutureWaiter:
 
 
 class _AgeQueryWaiter:
-    """A `Waiter` that answers a follower's `AgeQuery` when the next ReadIndex round succeeds."""
+    """A callback that sends the commit index to a follower once ReadIndex has confirmed the leadership."""
 
     deadline_s = _NEVER_S
     is_done = False
@@ -173,7 +173,10 @@ class RaftLog:
 
     @property
     def _may_submit(self) -> bool:
-        """Whether to propose the queued batch now: it is full, or nothing is in flight and no delay applies."""
+        """Whether to propose the queued commands now as one log entry.
+
+        They are proposed if the batch is full, or if all entries are applied and the batching delay is over.
+        """
         count = len(self._queued)
         if not count:
             return False
@@ -258,7 +261,7 @@ class RaftLog:
             self.node.schedule_turn()
 
     def _notify_waiters(self) -> None:
-        """Deliver the queued outcomes. Never call this from inside the engine: waiters run arbitrary code."""
+        """Run the callbacks of completed operations. They run arbitrary code, so never call this from the engine."""
         ended, self._ended = self._ended, []
         for waiter, result, error in ended:
             try:
@@ -336,7 +339,7 @@ class RaftLog:
         self._notify_waiters()
 
     def _fail_waiting(self, why: str) -> None:
-        """Fail all waiters: queued proposals had no effect, but those passed to the engine may still be committed."""
+        """Fail all pending operations. Queued proposals had no effect; those passed to Raft may still be committed."""
         self._stop_batch_timer()
         self._batch_delay = BatchDelay()
         for proposal in self._take_queued():
@@ -380,12 +383,14 @@ class RaftLog:
         self._notify_waiters()
 
     def _queue_read(self, read: Waiter) -> None:
-        """Queue a read for the next ReadIndex round. One that started before the read arrived cannot confirm it."""
+        """Queue a read for the next leadership check (ReadIndex). A check already in progress cannot confirm it."""
         self._reads.append(read)
         self._round_soon()
 
     def _round_soon(self) -> None:
-        """Schedule a ReadIndex round for queued reads, unless one is running or no entry of this term is applied.
+        """Schedule a leadership check (ReadIndex round) for the queued reads.
+
+        Do nothing if one is in progress, or if no entry of this term has been applied yet.
 
         The round is deferred to collect the other reads of this loop iteration, unless the last round had only one.
         """
@@ -437,7 +442,7 @@ class RaftLog:
             self._round_soon()
 
     def on_age_query(self, peer: str, number: int) -> None:
-        """Answer a follower's `AgeQuery` after a new ReadIndex round has confirmed this master's leadership."""
+        """Send the commit index to a follower that asked for it, once ReadIndex has confirmed the leadership."""
         if not self.node.engine.is_leader_ready:
             return
 

@@ -3,7 +3,7 @@
 A master that lost its disk has lost its votes and the entries it acknowledged. It rejoins in two stages
 (docs/internals/masters.md has the safety argument):
 
-1. All other masters have reported their terms, and at least half of all masters are members. From then on it rejects
+1. All other masters have reported their terms, and at least half of all masters are voting members. It then rejects
    messages below the highest reported term, so it may accept and acknowledge entries.
 2. It has on disk everything that a leader of its current term had in its log when asked. Then it may vote and campaign.
 
@@ -69,7 +69,10 @@ class _Answer:
 
 
 class Membership:
-    """One master's join state. With `may_follow` it may acknowledge entries; with `is_member` it may also vote."""
+    """Tracks whether this master may vote, which it may not after starting with an empty or copied disk.
+
+    With `may_follow` it may acknowledge log entries; with `is_member` it may also vote.
+    """
 
     def __init__(self, directory: Path, name: str, peers: Collection[str], *, fsync: bool) -> None:
         self._marker = directory / MARKER
@@ -102,26 +105,26 @@ class Membership:
         return True
 
     def check(self, *, has_journal: bool) -> None:
-        """Raise `StorageCorrupt` if a member has lost its journal; it would otherwise vote without its history."""
+        """Raise `StorageCorrupt` if a voting master has lost its Raft journal, and with it its earlier votes."""
         if self.is_member and not has_journal:
             why = f"shows that master {self._name} had a Raft journal, but the journal is missing"
             raise StorageCorrupt(f"{self._marker} {why}; {RECOVERY_ADVICE}")
 
     def admit(self) -> None:
-        """Durably record that this master is a member."""
+        """Durably record that this master is a voting member of the Raft group."""
         write_marker(self._directory, self._name, fsync=self._fsync)
         self.is_member = self.may_follow = True
         self._answers.clear()
 
     def leave(self) -> None:
-        """Durably revoke this master's membership, because its disk may have lost votes or acknowledged entries."""
+        """Durably revoke this master's right to vote, because its disk may have lost votes or acknowledged entries."""
         self._marker.unlink(missing_ok=True)
         if self._fsync:
             sync_directory(self._directory)
         self.is_member = self.may_follow = False
 
     def round_due(self, now_s: float) -> int | None:
-        """If it is time to send a join query to all peers, return the number of that round; otherwise None."""
+        """If this joining master should query its peers' status now, return the query's number; otherwise None."""
         if self.is_member or now_s - self._queried_at_s < QUERY_INTERVAL_S:
             return None
         self._queried_at_s = now_s
@@ -143,7 +146,7 @@ class Membership:
         *,
         has_log: bool = False,
     ) -> bool:
-        """Record a reply to a join query; return True if it is the one that allows this master to accept entries."""
+        """Record a peer's reply to this joining master's query; return True if it may now start accepting entries."""
         if self.is_member or number != self.round or peer not in self._peers:
             return False
         self._answers[peer] = _Answer(term, standing, (last_term, last_index), has_log)
@@ -160,7 +163,7 @@ class Membership:
 
     @property
     def _has_logs(self) -> bool:
-        """Whether a non-member has a log, in which case the cluster is not new and its last change is unknown."""
+        """Whether a master that may not vote has log entries, in which case the cluster is not new."""
         logs = (answer.has_log for answer in self._answers.values() if answer.standing is PeerStatus.EMPTY)
         return self.log_end[1] > 1 or any(logs)
 
@@ -172,13 +175,13 @@ class Membership:
 
     @property
     def _members_needed(self) -> int:
-        """The number of members needed to intersect every quorum that this master may have been part of."""
+        """How many voting masters must reply to overlap every quorum that this master may have been part of."""
         total = len(self._peers) + 1
         return total - total // 2
 
     @property
     def is_founder(self) -> bool:
-        """Whether all masters are empty, so that this one is a founding member of a new cluster."""
+        """Whether all masters have empty disks, so that the cluster is new and this master may vote immediately."""
         return not self.is_member and self._is_new_cluster and not self.may_follow
 
     def is_caught_up(self, term: int, durable_index: int) -> bool:

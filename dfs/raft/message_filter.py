@@ -45,7 +45,7 @@ class FilterOwner(Protocol):
 
 
 class MessageFilter:
-    """The message validator. The transport and the journal's completions call it on the event loop thread."""
+    """Validates Raft messages before pysyncobj sees them. All calls are made on the event loop thread."""
 
     def __init__(
         self, engine: Engine, transport: RaftTransport, owner: FilterOwner, membership: Membership, identity: Identity
@@ -138,7 +138,7 @@ class MessageFilter:
                 self._engine.fail(disk_error(error, self._journal.directory.parent, "recording a master's disk ID"))
 
     def _drop_replaced(self) -> None:
-        """While joining, disconnect peers whose disks turn out to have been replaced, and discard their replies."""
+        """While this master is joining, disconnect peers that run on a superseded disk, and discard their replies."""
         if self._membership.is_member:
             return
         for peer, introduction in list(self._introductions.items()):
@@ -247,12 +247,15 @@ class MessageFilter:
             self._engine.step(peer, news)
 
     def _accept_known(self, peer: str, message: w.Append, matching: int) -> None:
-        """Acknowledge a message whose entries, up to `matching`, are all present; keep any later entries."""
+        """Acknowledge an AppendEntries whose entries, up to index `matching`, are all in the log; truncate nothing."""
         self._engine.follow(peer, message.term, min(message.commit_index, matching))
         self._engine.reply(peer, matching + 1, is_reset=False)
 
     def _reject_mismatch(self, peer: str, message: w.Append, previous: int) -> None:
-        """Reject a mismatch and request earlier entries, going back a whole term but not past the commit index."""
+        """Reject an AppendEntries whose previous entry does not match, and ask the leader for earlier entries.
+
+        The requested index goes back a whole term, but not past the commit index.
+        """
         journal, committed = self._journal, self._engine.commit_index
         if previous <= committed:
             self._fail_diverged(peer, f"disagrees with the committed log entry {previous}")
@@ -303,7 +306,7 @@ class MessageFilter:
         engine.step(peer, message)
 
     def release_held(self) -> None:
-        """Deliver the acknowledgements that were waiting for the leader's own fsync."""
+        """Pass to pysyncobj the follower acknowledgements that were held back until the leader's own fsync."""
         held, self._held = self._held, []
         for peer, message in held:
             if message.term == self._journal.term and self._engine.is_leader:
@@ -348,7 +351,7 @@ class MessageFilter:
     # --- joining ---------------------------------------------------------------------------------------------
 
     def _may_handle(self, kind: type[w.RaftMessage]) -> bool:
-        """Return whether to handle a message type. A master that has not joined must stay out of elections."""
+        """Return whether to handle a message type. A master that may not vote yet must stay out of elections."""
         membership = self._membership
         if membership.is_member or kind in _ALWAYS_HANDLED:
             return True

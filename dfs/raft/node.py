@@ -57,7 +57,10 @@ _log = get_logger(__name__)
 
 
 class NodeListener(FilterOwner, Protocol):
-    """The node's client, `RaftLog`. Callbacks run on the event loop, and only `turn_begins` may call the engine."""
+    """The callbacks from the Raft node to `RaftLog`. They run on the event loop.
+
+    Only `turn_begins` may call back into the Raft engine.
+    """
 
     def turn_begins(self) -> None: ...  # propose the commands queued since the last turn
     def turn_ended(self) -> None: ...  # deliver the results that the turn applied
@@ -113,7 +116,10 @@ class RaftNode:
     # --- lifecycle ------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Load the state on disk and join; raise `StorageCorrupt`, `ConfigError`, `DiskFull` or `DiskFailed`."""
+        """Load the Raft state from disk and connect to the other masters.
+
+        Raise `StorageCorrupt`, `ConfigError`, `DiskFull` or `DiskFailed`.
+        """
         self.loop = asyncio.get_running_loop()
         self._lock = self._lock_directory()
         journal: Journal | None = None
@@ -157,7 +163,7 @@ class RaftNode:
         self._run_timers()
 
     def _load_identity(self) -> None:
-        """Load the membership and identity, and revoke the membership if the data directory is a copy."""
+        """Load this master's voting status and disk ID, and revoke its vote if the data directory is a copy."""
         others = [peer for peer in self.peers if peer != self.name]
         membership = self.membership = Membership(self._directory, self.name, others, fsync=self._fsync)
         identity = self.identity = Identity(
@@ -256,12 +262,12 @@ class RaftNode:
     # --- turns and timers -----------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Schedule a full `_run_turn`, which also replicates to all followers and starts a checkpoint if due."""
+        """Schedule a pass of the main loop that also replicates to all followers and starts a checkpoint if due."""
         self._is_full_turn = True
         self.schedule_turn()
 
     def schedule_turn(self) -> None:
-        """Schedule `_run_turn` on the event loop, unless it is already scheduled."""
+        """Schedule one pass of the node's main loop (`_run_turn`), unless one is already scheduled."""
         if not self.is_turn_scheduled:
             self.is_turn_scheduled = True
             self.loop.call_soon(self._run_turn)
@@ -352,7 +358,7 @@ class RaftNode:
         self._timer = self.loop.call_later(wait_s + TIMER_STEP_S, self._run_timers)
 
     def messages_handled(self) -> None:
-        """Fsync and answer the messages just received, and schedule `_run_turn` if work remains."""
+        """Fsync the journal and answer the messages just received; schedule the main loop if work remains."""
         if self.is_running:
             if self.engine.leader_seen_at_s - self._timers_run_at_s >= 0.9 * self.heartbeat_s:
                 self._run_timers()
@@ -360,7 +366,7 @@ class RaftNode:
                 self._send_and_schedule()
 
     def _send_and_schedule(self) -> None:
-        """Send the messages whose records are durable, and schedule `_run_turn` if the engine has work."""
+        """Send the messages that no longer wait for a journal fsync; schedule the main loop if work remains."""
         self.transport.flush()
         if self.is_solo or self.engine.is_turn_due:
             self.schedule_turn()
@@ -382,7 +388,7 @@ class RaftNode:
     # --- joining --------------------------------------------------------------------------------------------
 
     def _join(self, now: float) -> None:
-        """Run the next step of the join protocol (dfs.raft.membership)."""
+        """Advance the protocol by which a master with an empty or copied disk gets its vote (dfs.raft.membership)."""
         membership, journal = self.membership, self.journal
         membership.matched, membership.log_end = self.engine.matched, (journal.last_term, journal.last_index)
         number = membership.round_due(now)

@@ -11,8 +11,8 @@ or led.
 `SegmentNote` distinguishes a journal from a copy of it. A master started from an older copy of its data directory has
 lost votes and acknowledged entries, which Raft cannot detect. A copied file, however, has a different file handle
 (dfs.system.file_handle). Each segment's handle is durably recorded before the segment is renamed into place, so even
-after a crash, a segment without a matching note must be a copy. Segments from versions that record no handles are
-recognized by their first VOTE record and skipped; the newest remaining segment decides.
+after a crash, a segment without a matching recorded handle must be a copy. Segments from versions that record no
+handles are recognized by their first VOTE record and skipped; the newest remaining segment decides.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def parse_record(data: bytes, offset: int, salt: int) -> Record | None:
 
 @dataclass(frozen=True, slots=True)
 class SegmentHead:
-    """The header of a segment. `previous_end` is the end offset of the previous segment, excluding any torn tail."""
+    """The header of a journal segment file. `previous_end` is the size of the valid part of the previous one."""
 
     number: int
     previous_end: int
@@ -118,8 +118,9 @@ def parse_head(data: bytes) -> SegmentHead | None:
 class Replay:
     """The log, term and vote reconstructed from the segments read so far.
 
-    `marked` is the offset in the last MARK of the last segment, and `committed` the highest recorded commit index.
-    `was_emptied` means that the log was emptied, so it does not continue the log that preceded the first segment.
+    `marked` is the offset up to which the last segment is known to be fsynced, and `committed` the highest recorded
+    commit index. `was_emptied` means that the log was emptied, so it does not continue the log that preceded the first
+    segment.
     """
 
     entries: list[Entry] = field(default_factory=list)
@@ -130,11 +131,11 @@ class Replay:
     was_emptied: bool = False
 
     def read_segment(self, data: bytes, head: SegmentHead, limit: int | None, where: str) -> int:
-        """Replay the records after the header and return the offset just after the last one.
+        """Replay the records of a journal segment file and return the offset just after the last one.
 
         `limit` is the known end of a closed segment, below which every record must be valid. The newest segment has no
-        limit: an invalid record is a torn tail and ends it, unless a later MARK shows that those bytes had been
-        fsynced. Raise `StorageCorrupt` for either kind of corruption.
+        limit: an invalid record is a torn tail and ends it, unless a later fsync marker (MARK record) shows that those
+        bytes had been fsynced. Raise `StorageCorrupt` for either kind of corruption.
         """
         offset = head.size
         self.marked = 0
@@ -176,7 +177,7 @@ class Replay:
 
 
 def _covering_mark(data: bytes, offset: int, salt: int) -> int | None:
-    """Return the offset in the first MARK record (fsync marker) that shows `offset` was durable, or None."""
+    """Search past `offset` for a record that proves it was fsynced; return that fsynced offset, or None."""
     position = data.find(MAGIC, offset)
     while position >= 0:
         record = parse_record(data, position, salt)
@@ -194,9 +195,10 @@ def _damaged(where: str, offset: int, why: str) -> StorageCorrupt:
 
 
 class LogChecksums:
-    """The running CRC32C of the log from index `start` (0: none), for each entry in memory.
+    """A running CRC32C of the Raft log at each entry in memory, used to detect diverged logs.
 
-    Checksums with different start indexes are not comparable, so a follower adopts its leader's start.
+    It covers the log from index `start` (0: none). Checksums with different start indexes are not comparable, so a
+    follower adopts its leader's start.
     """
 
     def __init__(self) -> None:
@@ -204,7 +206,7 @@ class LogChecksums:
         self._sums = array("I")
 
     def append(self, command: bytes, index: int, term: int) -> None:
-        """Add the entry at `index`, discarding any checksums from that index on."""
+        """Extend the running checksum with the log entry at `index`, discarding any values from that index on."""
         sums = self._sums
         position = index - self._first
         if position != len(sums) or not sums:
@@ -248,7 +250,10 @@ _START_SIZE = 4096  # bytes; a segment's first two records
 
 
 class SegmentNote(msgspec.Struct, frozen=True, kw_only=True):
-    """A segment's file handle (hex; empty if the file system has none) and the log checksum at its start."""
+    """An entry of segments.json: a journal segment's file handle and the running log checksum at its start.
+
+    The handle (name_to_handle_at) is in hex, and empty if the file system has none.
+    """
 
     number: int
     handle: str
@@ -283,7 +288,10 @@ def handle_of(path: Path) -> str:
 
 
 def is_copy(directory: Path, *, fsync: bool) -> bool:
-    """Return whether the journal files were copied. Without `fsync`, segments.json may lack the newest segments."""
+    """Return whether the journal files are copies, by comparing their file handles with those in segments.json.
+
+    Without `fsync`, segments.json may lack the newest segments.
+    """
     infos = read_segment_info(directory)
     paths = sorted(directory.glob(SEGMENT_GLOB), key=str) if directory.exists() else []
     verdict = False

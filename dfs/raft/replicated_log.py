@@ -50,7 +50,7 @@ class IncrementalLoader(Protocol):
     """A state machine that loads incrementally, because a blocking load would make the master appear dead."""
 
     def begin_load(self, pieces: Iterable[bytes]) -> Loading:
-        """Return the incremental equivalent of `StateMachine.load`, which consumes the pieces one at a time."""
+        """Start loading a checkpoint in short steps, each of which consumes part of the serialized state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,10 +83,10 @@ class Waiter(Protocol):
 
     @property
     def is_done(self) -> bool:
-        """Whether the operation has finished or was cancelled. The log drops a cancelled command that is queued."""
+        """Whether the operation has finished or was cancelled. A cancelled command that is still queued is dropped."""
 
     def on_complete(self, result: Any, error: DfsError | None) -> None:
-        """Receive the result or the error. This method must not raise or call the log."""
+        """Receive the result or the error. This method must not raise or call back into the replicated log."""
 
 
 class ReplicatedLog(Protocol):
@@ -111,7 +111,7 @@ class ReplicatedLog(Protocol):
         """Propose a command with a callback. An immediate rejection is raised; any other outcome goes to `waiter`."""
 
     def read_index(self, waiter: Waiter) -> None:
-        """Run `read_barrier` with a callback, in the manner of `submit`. The result is None."""
+        """Start a ReadIndex barrier with a callback. An immediate rejection is raised; otherwise `waiter` is called."""
 
     @property
     def is_leader(self) -> bool:

@@ -1,4 +1,4 @@
-"""Numbered rounds of quorum requests (pre-vote and ReadIndex), and the staleness bound derived from them."""
+"""Quorum counting for pre-vote and ReadIndex requests, and the bound on the staleness of a master's state."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from collections import deque
 
 
 class Round:
-    """A quorum counter for one request at a time to `peer_count` peers. The sender counts as one reply.
+    """Counts the replies to a broadcast request (pre-vote or ReadIndex) until they form a quorum.
+
+    Each broadcast to the `peer_count` peers is a numbered round. The sender counts as one reply.
 
     Replies to an earlier round and duplicate replies are ignored.
     """
@@ -18,7 +20,7 @@ class Round:
         self.is_open = False
 
     def begin(self) -> int:
-        """Open the next round and return its number."""
+        """Start counting replies to a new request, and return the number that they must carry."""
         self.number += 1
         self.is_open = True
         self._answered.clear()
@@ -26,7 +28,7 @@ class Round:
 
     @property
     def answered(self) -> frozenset[str]:
-        """The peers that have replied in the current round, or that formed the quorum of the last one."""
+        """The peers that have replied to the current request, or that formed the quorum for the last one."""
         return frozenset(self._answered)
 
     def answer(self, peer: str, number: int) -> None:
@@ -34,7 +36,7 @@ class Round:
             self._answered.add(peer)
 
     def take(self) -> bool:
-        """Close the round and return True if a quorum has replied. This returns True at most once per round."""
+        """Return True, at most once per request, if a quorum has replied to it; later replies are then ignored."""
         if self.is_open and len(self._answered) + 1 >= self._quorum:
             self.is_open = False
             return True
@@ -56,7 +58,6 @@ class StalenessBound:
     least as recent as the time of the query. Clock skew, message delays and process pauses cannot invalidate the bound.
     Neither can a system suspend, because `dfs.clock.boot_s` counts suspended time. A virtual machine frozen by its
     hypervisor, however, cannot detect the lost time.
-    is frozen from outside cannot notice.
     """
 
     def __init__(self) -> None:
@@ -74,7 +75,7 @@ class StalenessBound:
         return self._number
 
     def answered(self, number: int, commit_index: int) -> None:
-        """Record the leader's reply to query `number`; a reply to an unknown query is ignored."""
+        """Record the commit index that the leader returned for query `number`; ignore an unknown query."""
         asked_s = next((when for one, when in self._asked if one == number), None)
         if asked_s is not None:
             self._answered.append((commit_index, asked_s))
@@ -84,7 +85,7 @@ class StalenessBound:
         self._as_of_s = as_of_s if self._as_of_s is None else max(self._as_of_s, as_of_s)
 
     def applied(self, index: int) -> None:
-        """Advance the bound using the replies whose commit index is at or below the applied `index`."""
+        """Update the staleness bound, now that the log is applied up to `index`, from the leader's earlier replies."""
         while self._answered and self._answered[0][0] <= index:
             self.confirmed(self._answered.popleft()[1])
 

@@ -37,7 +37,7 @@ _log = get_logger(__name__)
 
 
 class RaftTransport:
-    """The links to the other masters, by name."""
+    """The connections to the other masters, by name."""
 
     def __init__(self, *, name: str, peers: Mapping[str, str], key: bytes, dead_after_s: float) -> None:
         self._name, self._address, self._key = name, peers[name], key
@@ -127,7 +127,7 @@ class RaftTransport:
         self._dial_after_s[peer] = time.monotonic() + REFUSED_RETRY_S
 
     async def _dial(self, peer: str) -> None:
-        """Connect and wait until the link is accepted or has failed. Failures rotate through the host's addresses."""
+        """Connect to a master and wait until the connection is accepted or fails. Retries rotate through its IPs."""
         host, port = split_bind_address(self._addresses[peer])
         loop = asyncio.get_running_loop()
         try:
@@ -153,7 +153,10 @@ class RaftTransport:
             self._back_off(peer)
 
     def link_up(self, link: Link) -> None:
-        """Send this master's introduction after the handshake. The link is used once the peer's is accepted."""
+        """After the handshake, send the message that identifies this master's process and disk.
+
+        The connection carries Raft messages once the peer's corresponding message has been accepted.
+        """
         if self._is_closed:
             link.abort()
         elif link.sends_introduction:
@@ -246,7 +249,10 @@ class RaftTransport:
         self._on_messages()
 
     def put(self, peer: str, message: RaftMessage, needed: int) -> bool:
-        """Queue a message until journal record `needed` is durable; return False if the peer is disconnected."""
+        """Queue a message, to be sent once the local journal is fsynced up to record number `needed`.
+
+        Return False if the peer is disconnected.
+        """
         link = self._links.get(peer)
         if link is None:
             return False
@@ -254,7 +260,10 @@ class RaftTransport:
         return True
 
     def send_now(self, peer: str, message: RaftMessage) -> bool:
-        """Send a message that depends only on the term, without waiting for `flush`; return False if disconnected."""
+        """Send a message as soon as the term and vote are on disk, without waiting for log entries or `flush`.
+
+        Return False if the peer is disconnected.
+        """
         link = self._links.get(peer)
         if link is None:
             return False
@@ -277,7 +286,7 @@ class RaftTransport:
         return 0 if link is None else link.backlog
 
     def check_links(self) -> None:
-        """Close unresponsive links, and queue keepalives on idle ones."""
+        """Close unresponsive connections to other masters, and queue keepalives on idle ones."""
         now = time.monotonic()
         for peer, link in list(self._links.items()):
             if now - link.received_at_s > self._dead_after_s:

@@ -54,7 +54,10 @@ class AppendPiece(RaftMessage, frozen=True, tag=2):
 
 
 class AppendReply(RaftMessage, frozen=True, tag=3):
-    """A follower's reply: all entries below `next_index` are on its disk, or (`is_reset`) resend from there."""
+    """A follower's reply to AppendEntries.
+
+    Either all entries below `next_index` are on its disk or, with `is_reset`, the leader must resend from there.
+    """
 
     serial: int
     next_index: int
@@ -117,7 +120,10 @@ class Ping(RaftMessage, frozen=True, tag=12):
 
 
 class JoinQuery(RaftMessage, frozen=True, tag=13):
-    """A non-member's request for the recipient's status (see dfs.raft.membership). `round` starts at random."""
+    """A request for the recipient's Raft status, from a master that may not vote yet (dfs.raft.membership).
+
+    `round` matches replies to the request, and starts at a random value.
+    """
 
     round: int
 
@@ -126,7 +132,7 @@ class JoinReply(RaftMessage, frozen=True, tag=14):
     """The reply to a `JoinQuery`, sent only after the state it reports is on disk.
 
     `standing` is a `membership.PeerStatus`, and `last_index` the end of the log. `has_log` means that the sender holds
-    entries, which for a non-member implies a copied data directory or an interrupted join.
+    entries, which for a master that may not vote implies a copied data directory or an interrupted join.
     """
 
     round: int
@@ -147,7 +153,10 @@ class AgeQuery(RaftMessage, frozen=True, tag=15):
 
 
 class AgeReply(RaftMessage, frozen=True, tag=16):
-    """The reply to `AgeQuery` `number`: all changes acknowledged before the query are at or below `commit_index`."""
+    """The reply to a follower's commit index query (`AgeQuery`) with the same `number`.
+
+    All changes acknowledged before the query are at or below `commit_index`.
+    """
 
     number: int
     commit_index: int
