@@ -52,7 +52,10 @@ class FrameConnection(asyncio.Protocol):
         *,
         is_old: bool = False,
     ) -> None:
-        """`address` is the acceptor's configured or dialled address. `is_old` makes an initiator send the old hello."""
+        """Set up one side of a connection. `address` is the listening side's address, as configured or dialled.
+
+        `is_old` makes the connecting side use the handshake of feature level 1.
+        """
         self.peer = "unknown"
         self.failure: DfsError | None = None  # the reason why this side aborted the connection
         self.loop = asyncio.get_running_loop()

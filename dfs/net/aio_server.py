@@ -110,7 +110,9 @@ class RequestContext(msgspec.Struct, frozen=True, gc=False):
 
 Handler = Callable[[Message, RequestContext], Awaitable[Message]]
 FastPath = Callable[[bytes, float, Callable[[Message], None]], bool]
-"""A fast-path handler. Its arguments are the encoded header, the sender's timeout in seconds, and a reply function.
+"""A request handler that bypasses normal dispatch (a fast path).
+
+Its arguments are the encoded header, the sender's timeout in seconds, and a reply function.
 
 It either returns True and calls the reply function exactly once, now or later, or returns False to select the slow
 path.
@@ -294,7 +296,7 @@ class _ServerConnection(FrameConnection):
             self.close()
 
     def finish(self) -> None:
-        """Close the connection once its fast-path request, if any, has been answered."""
+        """Close the connection as soon as any request that a fast-path handler is serving has been answered."""
         self._is_finishing = True
         if not self._is_on_fast_path:
             self.close()

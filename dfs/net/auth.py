@@ -42,7 +42,7 @@ _EXPIRES_MAX_MS = 2**64 - 1
 
 
 class Rights(enum.IntFlag):
-    """The operations that a token permits on one chunk."""
+    """The operations that an access token permits on one chunk."""
 
     READ = 1
     WRITE = 2
@@ -54,7 +54,7 @@ class Rights(enum.IntFlag):
 class ClusterKey:
     """The keys of one cluster, one for each purpose. `repr` shows only the cluster name.
 
-    `hellos` is the handshake version state shared by all connections that use this key.
+    `hellos` remembers which handshake version each address accepts, for all connections that use this key.
     """
 
     cluster: str
@@ -212,7 +212,7 @@ def sign_token(key: ClusterKey, handle: ChunkHandle, rights: Rights, expires_ms:
 
 
 def joint_handle(handles: Iterable[ChunkHandle]) -> ChunkHandle:
-    """Return the synthetic handle for which one token covers several chunks. It depends on their order."""
+    """Hash several chunk handles, in order, into one, so that a single access token can cover them all."""
     return ChunkHandle(hashlib.blake2b(b"".join(handles), digest_size=ID_SIZE).digest())
 
 

@@ -318,7 +318,7 @@ class Channel:
 
 
 def first_readable(channels: Sequence[Channel], deadline: Deadline) -> Channel | None:
-    """Return the first channel with data or EOF, or None at the deadline. No channel may have read-ahead data."""
+    """Return the first connection with data or EOF, or None at the deadline. All must have empty buffers."""
     poller = select.poll()
     by_number = {channel.fileno(): channel for channel in channels}
     if -1 in by_number:  # closed by another thread, which counts as EOF
@@ -345,7 +345,8 @@ def accept_stream(stream: SocketStream, key: ClusterKey, deadline: Deadline, add
 def dialled_stream(dial: Callable[[], StreamT], address: str, key: ClusterKey, deadline: Deadline) -> StreamT:
     """Connect to `address` by calling `dial`, authenticate, and return the stream.
 
-    While both hello formats are in use, a peer that does not recognize the first is dialled again with the other.
+    During a rolling upgrade two handshake versions are in use. A peer that does not recognize one is dialled again with
+    the other.
     """
     hellos = key.hellos.to_try(address, time.monotonic())
     while True:

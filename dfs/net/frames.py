@@ -33,7 +33,10 @@ DataT = TypeVar("DataT", bytes, memoryview)
 
 
 class FrameHead(msgspec.Struct, frozen=True, gc=False):
-    """A validated prefix. `timeout_ms` is how long the sender will wait for the reply; 0 means unspecified."""
+    """The validated fixed-size prefix of a frame.
+
+    `timeout_ms` is how long the sender will wait for the reply; 0 means unspecified.
+    """
 
     type_code: int
     request_id: int
@@ -51,7 +54,7 @@ class FrameHead(msgspec.Struct, frozen=True, gc=False):
 def encode_frame(
     type_code: int, header: Buffer, *, request_id: int = 0, timeout_ms: int = 0, payload_size: int = 0
 ) -> bytes:
-    """Return the encoded prefix and header. The caller must send `payload_size` bytes after them."""
+    """Encode a frame's fixed-size prefix and its header. The caller must then send `payload_size` bytes."""
     size = len(header)
     if size > HEADER_SIZE_MAX:
         raise FrameTooLarge(f"a header of {size} bytes exceeds the limit of {HEADER_SIZE_MAX}; use smaller requests")
@@ -64,7 +67,7 @@ def encode_frame(
 
 
 def decode_prefix(prefix: Buffer) -> FrameHead:
-    """Decode and validate exactly `PREFIX_SIZE` bytes; raise a `ProtocolError` if they are invalid."""
+    """Decode and validate the first `PREFIX_SIZE` bytes of a frame; raise a `ProtocolError` if they are invalid."""
     magic, version, flags, type_code, request_id, timeout_ms, header, payload, header_crc, crc = _PREFIX.unpack(prefix)
     if magic != MAGIC:
         raise FrameCorrupt(f"not a dfs frame (starts with {magic!r}); is this another service's port?")

@@ -29,7 +29,7 @@ _ROOM: Final = socket.CMSG_LEN(_DESCRIPTOR.size)  # ancillary space for one desc
 
 
 def local_address(server_id: ServerId) -> str:
-    """Return the name of a local socket in handshake proofs. It is part of the protocol and must not change."""
+    """Return the name by which the handshake identifies a chunk server's Unix socket. It must never change."""
     return f"the local door of server {id_text(server_id)}"
 
 
@@ -79,7 +79,7 @@ class LocalStream(SocketStream):
 
 
 class LocalListener(Listener):
-    """A listening local socket, whose connections can carry file descriptors."""
+    """A listening Unix socket whose connections can carry file descriptors."""
 
     stream_type = LocalStream
 
@@ -89,7 +89,7 @@ class LocalListener(Listener):
 
     @classmethod
     def open(cls, server_id: ServerId) -> LocalListener:
-        """Listen on the local socket of a server; raise `ConfigError` on failure."""
+        """Listen on a chunk server's Unix socket for local reads; raise `ConfigError` on failure."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             sock.bind(_name(server_id))
@@ -102,11 +102,14 @@ class LocalListener(Listener):
 
 
 class LocalChannel(Channel):
-    """The client side of a connection to a local socket."""
+    """The client side of a connection to the Unix socket of a chunk server on the same machine."""
 
     @classmethod
     def enter(cls, server_id: ServerId, key: ClusterKey, deadline: Deadline) -> LocalChannel:
-        """Connect to a server's local socket. Raise like `Channel.connect`; `ConnectionFailed` if it is not local."""
+        """Connect to a chunk server's Unix socket; raise `ConnectionFailed` if it is not on this machine.
+
+        Other errors are those of `Channel.connect`.
+        """
         return cls(dialled_stream(lambda: cls._enter(server_id, deadline), local_address(server_id), key, deadline))
 
     @staticmethod

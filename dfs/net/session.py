@@ -71,7 +71,7 @@ _LABELS: Final = {
 
 
 class _Hello(NamedTuple):
-    """The fields of a hello. The old format ends after the nonce."""
+    """The fields of a hello, the first handshake message. At feature level 1 it ends after the nonce."""
 
     magic: bytes
     version_min: int
@@ -98,8 +98,8 @@ class Handshake:
 
     `nonce` is NONCE_SIZE random bytes that are never reused. `endpoints` are two names for the acceptor's end of the
     connection; at least one must match a name that the peer uses. An encrypted transport would pass the SHA-256 of the
-    acceptor's certificate for both. `versions` are the oldest and newest supported frame versions. `is_old` makes an
-    initiator send the old hello, and `accepts_old` lets an acceptor accept it.
+    acceptor's certificate for both. `versions` are the oldest and newest supported frame versions. `is_old` makes the
+    connecting side use the handshake of feature level 1, and `accepts_old` lets the listening side accept it.
     """
 
     def __init__(
@@ -139,7 +139,7 @@ class Handshake:
         self.may_know_other_hello = False  # whether the initiator's failure suggests retrying with the other hello
 
     def start(self) -> bytes:
-        """Return the bytes to send first: the initiator's hello, or nothing for an acceptor."""
+        """Return the bytes that open the handshake: a hello message, or nothing on the listening side."""
         return self._own.pack() if self._role is Role.INITIATOR else b""
 
     def receive(self, data: bytes) -> bytes:
@@ -179,7 +179,10 @@ class Handshake:
     # --- the hellos ---------------------------------------------------------------------------------------
 
     def _receive_hello(self, data: bytes) -> bytes:
-        """Process the peer's hello, which an acceptor reads in up to two parts, and return the acceptor's reply."""
+        """Process the peer's first handshake message (hello), and return the listening side's reply.
+
+        The listening side reads the message in up to two parts, because the old format is shorter.
+        """
         self._pending += data
         size = _SIZES.get(self._pending[:4], 0)
         if len(self._pending) < size:
@@ -204,7 +207,11 @@ class Handshake:
         return b""
 
     def _use_old_hello(self, peer: _Hello) -> None:
-        """Switch to the old format. If it is disabled, offer versions that make the peer report a needed upgrade."""
+        """Switch to the handshake format of feature level 1, which the peer has used.
+
+        If that format is disabled, advertise only versions newer than the peer's, so that it reports a version
+        mismatch.
+        """
         own = self._own
         versions = (own.version_min, own.version_max) if self._accepts_old else (min(peer.version_max + 1, 255),) * 2
         self._own = _Hello(OLD_HELLO_MAGIC, *versions, self._role, 0, own.nonce)
@@ -215,7 +222,7 @@ class Handshake:
             )
 
     def _check(self, peer: _Hello) -> None:
-        """Validate the peer's hello. Record errors that must be deferred until the peer has authenticated."""
+        """Validate the peer's first handshake message. Some errors are deferred until the peer has authenticated."""
         own = self._own
         if peer.magic != own.magic or (peer.magic == OLD_HELLO_MAGIC and peer.secret_number):
             raise ProtocolError(
@@ -243,7 +250,7 @@ class Handshake:
     # --- the proofs ---------------------------------------------------------------------------------------
 
     def _receive_proofs(self, proofs: list[bytes]) -> bytes:
-        """Verify the acceptor's proofs and return the initiator's proof for the matching endpoint."""
+        """Verify the listening side's HMAC proofs, and return this side's proof for the address that matched."""
         for endpoint in self._endpoints or [_UNBOUND]:
             wanted = self._proof(self._peer_transcript, endpoint)
             if any(hmac.compare_digest(proof, wanted) for proof in proofs):
@@ -283,7 +290,7 @@ OLD_HELLO_S: Final = 60.0  # how long to try the old hello first at an address t
 
 
 class HelloFormats:
-    """Tracks which hello format to send to each address, and whether the old format is still accepted.
+    """Tracks which handshake version to use for each address, and whether the old one is still accepted.
 
     All connections that use one key share an instance. It is thread-safe, because each update is a single operation.
     """
@@ -298,14 +305,14 @@ class HelloFormats:
         return not (self._rejects_old_hello or self.is_upgraded())
 
     def to_try(self, address: str, now_s: float) -> list[bool]:
-        """Return, for each connection attempt to an address in order, whether to send the old hello."""
+        """Return, for each successive attempt to connect to an address, whether to use the old handshake version."""
         if not self.accepts_old_hello:
             return [False]
         is_old_first = self._old_until_s.get(address, now_s) > now_s
         return [is_old_first, not is_old_first]
 
     def record_success(self, address: str, now_s: float, *, is_old: bool, rejects_old_hello: bool) -> None:
-        """Record which hello an address accepted, and whether it announced that it rejects the old one."""
+        """Record which handshake version an address accepted, and whether it announced that it rejects the old one."""
         if rejects_old_hello:
             self._rejects_old_hello = True
         if not is_old:

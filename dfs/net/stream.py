@@ -279,7 +279,8 @@ class SocketStream:
     def _receive(self, ask: Callable[[], Got], deadline: Deadline, *, is_flowing: bool = False) -> Got:
         """Call `ask` until it returns data.
 
-        `is_flowing` means that a payload is in transit, so a short socket timeout is not worth a system call to raise.
+        `is_flowing` means that a payload is in transit, so a socket timeout that is shorter than necessary is left as
+        it is, which saves a system call.
         """
         if self._has_ended:
             raise self._lost(self._end_error)
@@ -371,7 +372,7 @@ class SocketStream:
             self._limit_waits(option, wait_s)
 
     def _limit_waits(self, option: int, wait_s: float) -> None:
-        """Set a socket timeout of at most `wait_s`. Callers skip this if `_waits_s` already covers `wait_s`."""
+        """Set the send or receive timeout of the socket to at most `wait_s`, and cache it in `_waits_s`."""
         # Round down to a power of two, so that later calls with the same deadline rarely need another setsockopt.
         wait_s = min(max(math.ldexp(0.5, math.frexp(wait_s)[1]), KERNEL_WAIT_MIN_S), KERNEL_WAIT_MAX_S)
         try:

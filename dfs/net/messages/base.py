@@ -22,7 +22,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Mutation(Message, frozen=True, array_like=True):
-    """Base class of replicated client calls. Each `call` is applied exactly once."""
+    """Base class of client requests that go through the Raft log. Each call ID (`call`) is applied exactly once."""
 
     call: CallId
 

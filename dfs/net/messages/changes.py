@@ -13,8 +13,8 @@ FOLLOW_WAIT_MAX_MS = 1000  # if the leader takes longer to reply, it may be part
 class FollowChanges(Message, frozen=True, array_like=True):
     """Long-poll for changes that other sessions made after change number `after`, waiting at most `wait_ms`.
 
-    `feed` is the value from the previous reply, or 0 in the first request. Change numbers are valid only within one
-    feed.
+    `feed` identifies the sequence of changes that the number belongs to. It is the value from the previous reply, or 0
+    in the first request.
     """
 
     feed: int

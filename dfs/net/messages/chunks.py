@@ -52,7 +52,7 @@ class FinishChunk(Message, frozen=True, array_like=True):
 
 @message(0x0403)
 class WriteChunkReply(Message, frozen=True, array_like=True):
-    """The chunk is fsynced and published on all of `servers`, in chain order."""
+    """The chunk is fsynced and readable on all of `servers`, which are listed in replication chain order."""
 
     servers: tuple[ServerId, ...]
 
@@ -120,8 +120,8 @@ STORE_MANY_SIZE_MAX: Final = 1024 * 1024  # bytes of all chunks of one StoreMany
 class StoreMany(Message, frozen=True, array_like=True):
     """Store several chunks of at most one block (64 KiB) each. The payload is their concatenated data.
 
-    Masters use this to move inline chunks to chunk servers. `token` covers all the chunks
-    (`dfs.net.auth.joint_handle`). Reply: StoreManyReply.
+    Masters use this to move small chunks that they hold in their own state (inline chunks) to chunk servers. `token`
+    covers all the chunks (`dfs.net.auth.joint_handle`). Reply: StoreManyReply.
     """
 
     chunks: tuple[ReplicaReport, ...]
@@ -130,7 +130,7 @@ class StoreMany(Message, frozen=True, array_like=True):
 
 @message(0x0422)
 class StoreManyReply(Message, frozen=True, array_like=True):
-    """The chunks that are fsynced and published on this server, including any it already had. The others failed."""
+    """The chunks that are fsynced and readable on this server, including any it already had. The others failed."""
 
     server_id: ServerId
     handles: tuple[ChunkHandle, ...]
@@ -167,7 +167,7 @@ class ReadRangesReply(Message, frozen=True, array_like=True):
 
 @message(0x042A)
 class OpenReplica(Message, frozen=True, array_like=True):
-    """Request a file descriptor for a replica that is stored in its own file. Only the local socket accepts this."""
+    """Request a file descriptor for a replica that has its own file. Only the server's Unix socket accepts this."""
 
     handle: ChunkHandle
     token: bytes

@@ -193,7 +193,7 @@ class LocateReply(Message, frozen=True, array_like=True):
 
 @message(0x0116)
 class Allocate(Message, frozen=True, array_like=True):
-    """Allocate new chunks and their write chains.
+    """Allocate handles for new chunks, and choose the chunk servers to write each one to.
 
     `replication` 0 selects the cluster default. `exclude` lists servers that recently failed for this client.
     """
@@ -258,7 +258,7 @@ class RemoveDirectory(Mutation, frozen=True, array_like=True):
 
 @message(0x0202)
 class Delete(Mutation, frozen=True, array_like=True):
-    """Move an entry to the trash, or with `skip_trash` release it immediately. Reply: DeleteReply.
+    """Move a file or directory to the trash, or with `skip_trash` delete it permanently. Reply: DeleteReply.
 
     A directory requires `recursive`.
     """
@@ -374,7 +374,7 @@ class Undelete(Mutation, frozen=True, array_like=True):
 
 @message(0x020C)
 class EmptyTrash(Mutation, frozen=True, array_like=True):
-    """Release the trash entry `trash_id`, or all current entries if it is 0. Reply: EmptyTrashReply."""
+    """Permanently delete the trash entry `trash_id`, or all current entries if it is 0. Reply: EmptyTrashReply."""
 
     trash_id: int = 0
 

@@ -18,8 +18,8 @@ class LockFile(Mutation, frozen=True, array_like=True):
     """Lock a range of a file, or convert the owner's existing lock on it. Reply: LockReply.
 
     A refused request changes nothing, except that a failed flock conversion releases the old lock. `is_new` means that
-    the holder believes it has no locks. Without it, the call fails with `Conflict` if the masters do not know the
-    holder, which means that its locks were lost.
+    the client (`holder`) believes it has no locks. Without it, the call fails with `Conflict` if the masters do not
+    know the holder, which means that its locks were lost.
     """
 
     holder: bytes
@@ -37,7 +37,7 @@ class LockReply(Message, frozen=True, array_like=True):
 
 @message(0x0192)
 class UnlockFile(Mutation, frozen=True, array_like=True):
-    """Release the owner's locks on a range of a file. Reply: Done, or `Conflict` if the holder's locks were lost."""
+    """Release a lock owner's locks on a range of a file. Reply: Done, or `Conflict` if the client lost its locks."""
 
     holder: bytes
     lock: p.FileLock
@@ -53,9 +53,9 @@ class GetLock(Message, frozen=True, array_like=True):
 
 @message(0x0194)
 class KeepLocks(Mutation, frozen=True, array_like=True):
-    """Renew the holder's lease, or with `is_last` release all its locks.
+    """Renew the lease on all locks of the client `holder`, or with `is_last` release them.
 
-    Reply: Done, or `Conflict` if the holder's locks were lost.
+    Reply: Done, or `Conflict` if the client's locks were lost.
     """
 
     holder: bytes
@@ -64,7 +64,7 @@ class KeepLocks(Mutation, frozen=True, array_like=True):
 
 @message(0x0197)
 class ListLocks(Message, frozen=True, array_like=True):
-    """List a holder's locks, so that a new process can take over from its predecessor. Reply: ListLocksReply."""
+    """List the locks of the client `holder`, so that its successor process can take over. Reply: ListLocksReply."""
 
     holder: bytes
 
@@ -85,8 +85,8 @@ class SeenFile(p.Part, frozen=True, array_like=True):
 class FindFiles(Message, frozen=True, array_like=True):
     """Find the current paths of files that other clients may have recently renamed or deleted. Reply: FindFilesReply.
 
-    `as_of_us` is the value from an earlier reply since which no file is known to have had a path other than the given
-    one.
+    `as_of_us` is a timestamp from an earlier reply. As far as the client knows, each file has had its given path since
+    then.
     """
 
     files: tuple[SeenFile, ...]

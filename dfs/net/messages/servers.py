@@ -74,8 +74,8 @@ class Heartbeat(Message, frozen=True, array_like=True):
 class HeartbeatReply(Message, frozen=True, array_like=True):
     """The leader's orders for a chunk server.
 
-    `must_register` means that the leader does not know the server, which must register and send a full report.
-    `must_report` requests only the full report.
+    `must_register` means that the leader does not know the server, which must register and report all its replicas.
+    `must_report` requests only that report.
     """
 
     must_register: bool
@@ -201,7 +201,9 @@ class FinishUpgradeReply(Message, frozen=True, array_like=True):
 
 @message(0x0170)
 class EndTail(Message, frozen=True, array_like=True):
-    """Seal the open tail of a file. With `gives_up`, discard the tail if no server in its chain has it.
+    """Seal a file's tail, the last chunk, which is open for record append.
+
+    With `gives_up`, discard the chunk if no server in its replication chain has it.
 
     Fails with `Conflict` if an unresponsive server may still have it, unless `is_forced` is set.
     """

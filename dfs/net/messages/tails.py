@@ -24,7 +24,7 @@ TAIL_REPORT_MAX = 4096  # tails in one TailReport
 
 @message(0x0150)
 class OpenTail(Message, frozen=True, array_like=True):
-    """Return the open tail of a file, opening one if necessary.
+    """Return a file's tail, the last chunk, which accepts record appends. Create one if necessary.
 
     `broken` is a tail that failed for the client, and is sealed first. `failed` lists addresses to exclude from the new
     chain. If `inode` is not 0, the call fails with `Conflict` or `NotFound` unless the path has that inode. `room` is
@@ -50,7 +50,7 @@ class OpenTailReply(Message, frozen=True, array_like=True):
 
 @message(0x0152)
 class CloseTail(Message, frozen=True, array_like=True):
-    """Seal this tail if it is still the file's open tail. Reply: Done."""
+    """Seal this chunk if it is still the one that receives the file's record appends. Reply: Done."""
 
     path: str
     handle: ChunkHandle
@@ -61,7 +61,7 @@ class CloseTail(Message, frozen=True, array_like=True):
 
 @message(0x0308)
 class TailReport(Message, frozen=True, array_like=True):
-    """The periodic report of all tails on a chunk server, whether sealed or not."""
+    """A chunk server's periodic report of its record append chunks (tails), whether already sealed or not."""
 
     server_id: ServerId
     tails: tuple[p.HeldTail, ...]
@@ -69,7 +69,7 @@ class TailReport(Message, frozen=True, array_like=True):
 
 @message(0x0309)
 class TailReportReply(Message, frozen=True, array_like=True):
-    """`drops` lists tails to delete: they can no longer be committed, or a sealed replica has replaced them."""
+    """`drops` lists record append chunks to delete: they can no longer be committed, or are already sealed."""
 
     drops: tuple[ChunkHandle, ...]
 
@@ -79,10 +79,10 @@ class TailReportReply(Message, frozen=True, array_like=True):
 
 @message(0x0410)
 class CreateTail(Message, frozen=True, array_like=True):
-    """Create a tail on this server and along `chain`. A master sends this. Reply: CreateTailReply.
+    """Create a chunk for record append (a tail) on this server and those in `chain`. Reply: CreateTailReply.
 
-    If `is_head` is set, this server accepts records from appenders and orders them. The other servers accept only
-    ReplicateRecords.
+    A master sends this. If `is_head` is set, this server accepts records from clients and orders them. The other
+    servers accept only ReplicateRecords.
     """
 
     handle: ChunkHandle
@@ -97,16 +97,17 @@ class CreateTail(Message, frozen=True, array_like=True):
 
 @message(0x0411)
 class CreateTailReply(Message, frozen=True, array_like=True):
-    """The tail is durable and empty on all of `servers`, in chain order."""
+    """The new, empty record append chunk is durable on all of `servers`, in replication chain order."""
 
     servers: tuple[ServerId, ...]
 
 
 @message(0x0412)
 class AppendRecords(Message, frozen=True, array_like=True):
-    """Append the records of `group` to a tail. The payload is their data, and the receiver must be the head.
+    """Append the records of `group` to an open chunk. The payload is their data.
 
-    An empty group that starts at 1 only queries `last_sequence`.
+    The receiver must be the first server of the replication chain. An empty group with `first_sequence` 1 only queries
+    the client's `last_sequence`.
     """
 
     handle: ChunkHandle
@@ -116,7 +117,7 @@ class AppendRecords(Message, frozen=True, array_like=True):
 
 @message(0x0413)
 class AppendRecordsReply(Message, frozen=True, array_like=True):
-    """Every record is durable on the whole chain. `offsets` are file offsets; a duplicate gets its original one."""
+    """The records are durable on all replicas. `offsets` are file offsets; a retried record gets its first one."""
 
     offsets: tuple[int, ...]
     last_sequence: int
@@ -124,7 +125,7 @@ class AppendRecordsReply(Message, frozen=True, array_like=True):
 
 @message(0x0414)
 class ReplicateRecords(Message, frozen=True, array_like=True):
-    """Forward the next batch of records of a tail down the chain. The payload is the records' data."""
+    """Forward a batch of appended records to the next server in the replication chain. The payload is the data."""
 
     handle: ChunkHandle
     token: bytes  # APPEND
@@ -134,17 +135,18 @@ class ReplicateRecords(Message, frozen=True, array_like=True):
 
 @message(0x0415)
 class ReplicateRecordsReply(Message, frozen=True, array_like=True):
-    """The tail is durable up to `length` on this server and all downstream servers."""
+    """The record append chunk is durable up to `length` on this server and all downstream servers."""
 
     length: int
 
 
 @message(0x0416)
 class ReadTail(Message, frozen=True, array_like=True):
-    """Read whole committed records from the head, starting with the one that contains the chunk offset `offset`.
+    """Read whole committed records from an open chunk, starting with the one that contains `offset`.
 
-    If there is no such record yet, the server waits up to `wait_ms`. The reply holds at most `size_max` bytes, except
-    that a single larger record is returned whole.
+    The receiver must be the first server of the replication chain, and `offset` is relative to the chunk. If there is
+    no such record yet, the server waits up to `wait_ms`. The reply holds at most `size_max` bytes, except that a single
+    larger record is returned whole.
     """
 
     handle: ChunkHandle
@@ -166,7 +168,7 @@ class ReadTailReply(Message, frozen=True, array_like=True):
 
 @message(0x0418)
 class FenceTail(Message, frozen=True, array_like=True):
-    """Permanently stop accepting records for a tail. The request is idempotent. Reply: FenceTailReply."""
+    """Permanently stop accepting record appends to a chunk. The request is idempotent. Reply: FenceTailReply."""
 
     handle: ChunkHandle
     token: bytes  # SEAL
@@ -183,7 +185,7 @@ class FenceTailReply(Message, frozen=True, array_like=True):
 
 @message(0x041A)
 class PublishTail(Message, frozen=True, array_like=True):
-    """Create a sealed replica from the first `length` bytes of a fenced tail. Reply: PublishTailReply."""
+    """Seal the first `length` bytes of a fenced record append chunk as a replica. Reply: PublishTailReply."""
 
     handle: ChunkHandle
     token: bytes  # SEAL
@@ -192,7 +194,10 @@ class PublishTail(Message, frozen=True, array_like=True):
 
 @message(0x041B)
 class PublishTailReply(Message, frozen=True, array_like=True):
-    """`appenders` has the new state of each appender that these records changed; `closed` lists those to remove."""
+    """The length and CRC of a newly sealed record append chunk, and the state needed to detect retried appends.
+
+    `appenders` has the new state of each client that appended to the chunk; `closed` lists the clients to forget.
+    """
 
     server_id: ServerId
     length: int
