@@ -30,7 +30,7 @@ def _entries(value: bytes) -> list[tuple[int, int, int]]:
 
 
 def _shifts(entries: list[tuple[int, int, int]]) -> dict[int, int]:
-    """Map the tags that are mirrored in the mode to their bit offsets."""
+    """Map the ACL entry tags that correspond to permission bits of the file mode to the offsets of those bits."""
     has_mask = any(kind == MASK for kind, _, _ in entries)
     return {OWNER: 6, MASK if has_mask else OWNING_GROUP: 3, OTHERS: 0}
 

@@ -45,7 +45,7 @@ def block_count(size: int) -> int:
 
 
 def block_checksums(data: Buffer) -> bytes:
-    """Return the checksum list of `data`, which starts on a block boundary."""
+    """Return the packed CRC32Cs of the 64 KiB blocks of `data`, which starts on a block boundary."""
     view = memoryview(data)
     size = len(view)
     if size <= BLOCK_SIZE:
@@ -87,7 +87,7 @@ def _multiply(a: int, b: int) -> int:
 
 @lru_cache(maxsize=256)
 def _shift(size: int) -> int:
-    """Return x^(8 size) modulo the polynomial."""
+    """Return x^(8 * size) modulo the CRC32C polynomial: the factor that shifts a CRC past `size` bytes."""
     result, square, bits = _ONE, _ONE >> 1, size * 8
     while bits:
         if bits & 1:
@@ -104,7 +104,7 @@ _ZEROS = memoryview(bytes(_STEP))
 
 @lru_cache(maxsize=BLOCK_SIZE // _STEP)
 def _tables(size: int) -> tuple[list[int], ...]:
-    """Return four tables that multiply a CRC by `_shift(size)` byte by byte, 20 times faster than bit by bit."""
+    """Return four lookup tables that shift a CRC past `size` bytes, 20 times faster than a bitwise multiply."""
     shift, tables = _shift(size), []
     for position in (0, 8, 16, 24):
         table = [0]
@@ -133,7 +133,7 @@ def crc_of_zeros(size: int) -> int:
 
 
 def combine_blocks(checksums: Buffer, size: int) -> int:
-    """Return the CRC32C of `size` bytes from their checksum list."""
+    """Return the CRC32C of `size` bytes, computed from the packed CRCs of their 64 KiB blocks."""
     if not size:
         return 0
     crcs = struct.unpack(f"<{len(checksums) // CRC_SIZE}I", checksums)
@@ -176,7 +176,7 @@ class EdgeChecksumCache:
         self._known = array("I")  # _STEPS values per block: a valid flag, then the prefix CRCs
 
     def record(self, start: int, blocks: memoryview) -> None:
-        """Record the prefix CRCs of whole blocks that begin at `start`, skipping blocks that fail their checksum."""
+        """Cache the CRCs of each 4 KiB-aligned prefix of the blocks at `start`, skipping corrupt blocks."""
         if not self._known:
             self._known = array("I", bytes(len(self._checksums) * _STEPS))
         for first in range(0, len(blocks), BLOCK_SIZE):
@@ -190,7 +190,7 @@ class EdgeChecksumCache:
                 self._known[index * _STEPS : index * _STEPS + len(found)] = array("I", found)
 
     def of(self, offset: int, length: int) -> bytes | None:
-        """Return the CRCs of the block's bytes before and after a range; None if uncached or it spans blocks."""
+        """Return the CRCs of a block's bytes before and after a range; None if uncached or the range spans blocks."""
         index, skip = divmod(offset, BLOCK_SIZE)
         stop, size = skip + length, min(BLOCK_SIZE, self._size - offset + skip)
         if skip % _STEP or (stop % _STEP and stop != size) or stop > size or not self._known:
@@ -212,9 +212,10 @@ class EdgeChecksumCache:
 def first_bad_range_block(data: memoryview, offset: int, size: int, checksums: Buffer, edges: Buffer) -> int | None:
     """Verify an unaligned range. Return the index of the first overlapped block that fails, or None.
 
-    `data` is at `offset` in a chunk of `size` bytes. `checksums` covers the blocks that it overlaps, and `edges` is
-    from `edges_of`. A faulty server cannot accidentally mask corruption with its edges, because each block's CRC comes
-    from the writer and matches only the original bytes, wherever the block is split.
+    `data` is at `offset` in a chunk of `size` bytes. `checksums` covers the blocks that it overlaps, and `edges` holds
+    the CRCs of those blocks' bytes before and after the range (`edges_of`). A faulty server cannot accidentally mask
+    corruption with its edges, because each block's CRC comes from the writer and matches only the original bytes,
+    wherever the block is split.
     """
     start, end = covering(offset, len(data), size)
     before, behind = _EDGES.unpack(edges)

@@ -144,10 +144,10 @@ class ClusterConfig:
     warnings: tuple[str, ...] = ()
 
     def check_folders(self, *directories: Path) -> None:
-        """Raise `ConfigError` if one of these directories is missing and has a suspicious name.
+        """Raise `ConfigError` if a configured directory does not exist and its name looks like a syntax mistake.
 
-        Call this before creating them. Clients and nodes on other machines do not call it, because the directory may
-        exist on the machine that uses it.
+        Call this before creating the directories. Clients and nodes on other machines do not call it, because the
+        directory may exist on the machine that uses it.
         """
         for directory, looks_like in self.misread_folders:
             if directory in directories:
@@ -584,7 +584,7 @@ class _Reader:
 def _anchor(source: Path, secret_file: str) -> Path:
     """Return the base directory for relative paths.
 
-    It is the directory of `source`, unless `source` is a symbolic link and the secret exists only relative to its
+    It is the directory of `source`, unless `source` is a symbolic link and the secret file exists only relative to its
     target.
     """
     real = Path(os.path.realpath(source)) if source.is_symlink() else source

@@ -29,15 +29,16 @@ def new_chunk_handle(allocated_ms: int = 0) -> ChunkHandle:
 
 
 def new_nonzero_id() -> int:
-    """Generate a random nonzero 32-bit ID for a writer or an incarnation."""
+    """Generate a random nonzero 32-bit ID, for example for an upload or an incarnation of the masters' state."""
     return int.from_bytes(os.urandom(4), "big") or 1
 
 
 def new_writers_handle(allocated_ms: int, writer: int, incarnation: int, number: int) -> ChunkHandle:
-    """Return a handle that also identifies the chunk's writer and the incarnation of the replicated state.
+    """Return a chunk handle that encodes its allocation time, its upload and the masters' incarnation.
 
-    `writer` and `incarnation` have 32 bits each. The first two bytes are the master's counter `number`,
-    which distinguishes the chunks that one writer gets in the same millisecond.
+    `writer` is the ID of the upload. `incarnation` changes when the masters lose their state or import one. Both have
+    32 bits. The first two bytes are the master's counter `number`, which distinguishes the chunks that one upload gets
+    in the same millisecond.
     """
     time_ms = min(max(0, allocated_ms), _TIME_MAX_MS)
     return ChunkHandle(
@@ -48,7 +49,10 @@ def new_writers_handle(allocated_ms: int, writer: int, incarnation: int, number:
 
 
 def writer_of(handle: ChunkHandle, incarnation: int) -> int | None:
-    """Return the writer in a handle, or None if the handle is not from `incarnation`, or that is 0."""
+    """Return the ID of the upload that a chunk handle was allocated for.
+
+    Return None if `incarnation`, the ID of the masters' current state, is 0 or differs from the one in the handle.
+    """
     writer, marked = _WRITER_FIELDS.unpack_from(handle, 2)
     return writer if incarnation and marked == incarnation else None
 

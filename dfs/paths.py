@@ -97,22 +97,22 @@ def _text(path: object) -> str:
 
 
 def encode_name(name: str) -> bytes:
-    """Return the bytes of a cluster name or link target. The cluster uses UTF-8 under every locale."""
+    """Return the bytes of a dfs file name or link target. dfs uses UTF-8 under every locale."""
     return (name if name.isascii() else name.translate(_TO_SURROGATES)).encode("utf-8", "surrogateescape")
 
 
 def decode_name(name: bytes) -> str:
-    """Return the text of a cluster name or link target; the inverse of `encode_name`."""
+    """Return the text of a dfs file name or link target; the inverse of `encode_name`."""
     return name.decode() if name.isascii() else name.decode("utf-8", "surrogateescape").translate(_TO_ESCAPES)
 
 
 def from_local(name: str | PathLike[str]) -> str:
-    """Return the cluster name that has the same bytes as a local name."""
+    """Return the dfs file name that has the same bytes as a local file name."""
     return decode_name(os.fsencode(name))
 
 
 def to_local(name: str) -> str:
-    """Return the local name that has the same bytes as a cluster name."""
+    """Return the local file name that has the same bytes as a dfs file name."""
     return os.fsdecode(encode_name(name))
 
 
@@ -137,7 +137,7 @@ def _expanded(base: Path, name: str) -> Path:
 
 
 def split(path: str, has_escapes: bool = True) -> tuple[str, ...]:
-    """Return the components of a stored path (`()` for the root); raise `InvalidName` as `check_name` does."""
+    """Return the components of a normalized path (`()` for the root); raise `InvalidName` like `check_name`."""
     if not path.startswith("/"):
         raise InvalidName(f"path {path!r} is not absolute")
     if path == ROOT:
@@ -160,7 +160,7 @@ def split(path: str, has_escapes: bool = True) -> tuple[str, ...]:
 def check_name(name: str, has_escapes: bool = True) -> None:
     """Raise `InvalidName` unless `name` may be stored as one component.
 
-    Before feature level 3 the masters pass `has_escapes=False`, which counts an escaped byte at its stored size.
+    Before feature level 3 the masters pass `has_escapes=False`, which counts each escaped non-UTF-8 byte as four bytes.
     """
     if name in _NO_NAMES:
         raise InvalidName(f"{name!r} cannot be the name of a file or directory")
@@ -173,7 +173,10 @@ def check_name(name: str, has_escapes: bool = True) -> None:
 
 
 def check_canonical(name: str) -> None:
-    """Raise `InvalidName` if `name` escapes bytes that are valid UTF-8, because another name has the same bytes."""
+    """Raise `InvalidName` if `name` uses the escapes for non-UTF-8 bytes to spell valid UTF-8.
+
+    Such a name would have the same bytes as the unescaped one.
+    """
     if not name.isascii() and _ESCAPE.search(name) and decode_name(encode_name(name)) != name:
         raise InvalidName(f"name {name!r} escapes bytes that are valid UTF-8; use {decode_name(encode_name(name))!r}")
 
@@ -197,7 +200,7 @@ def basename(path: str) -> str:
 
 
 def split_snapshot(path: str) -> tuple[str, tuple[str, ...]] | None:
-    """Split a path into a snapshot into (directory, components after `.snapshot`); return None for other paths."""
+    """Split a path that leads into `.snapshot` into (directory, components after `.snapshot`); else return None."""
     if SNAPSHOTS_MARK not in path:
         return None
     parts = split(path)
