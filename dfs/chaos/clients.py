@@ -53,7 +53,10 @@ Step = Callable[[DfsClient], None]
 
 
 def _directory_step(state: Any, name: str, argument: Any) -> tuple[Any, Hashable]:
-    """Apply an operation to the directory model. `state` holds the value under each of `NAMES`, or None if absent."""
+    """Apply an operation to the reference model of a directory, for the linearizability check.
+
+    `state` holds the mtime of the entry under each of `NAMES`, or None if the entry is absent.
+    """
     held = dict(zip(NAMES, state, strict=True))
     if name == "list":
         return tuple(key for key in NAMES if held[key] is not None), state
@@ -108,7 +111,10 @@ def _directory_client(history: History, root: str, seed: int, number: int) -> St
 
 
 def _file_step(state: Any, name: str, argument: Any) -> tuple[Any, Hashable]:
-    """Apply an operation to the file model. `state` is the generation, or None if the file does not exist."""
+    """Apply an operation to the reference model of a file, for the linearizability check.
+
+    `state` is the generation number that identifies the file's content, or None if the file does not exist.
+    """
     if name == "read":
         return state if state is not None else "missing", state
     if name == "put":
@@ -120,12 +126,15 @@ FILE_MODEL = Model(None, _file_step)
 
 
 def generation_bytes(generation: int, size: int) -> bytes:
-    """Return file content in which every byte depends on the generation number."""
+    """Return test file content in which every byte is derived from `generation`, the content's version number."""
     return (_HEAD.pack(generation, size) + hashlib.shake_128(str(generation).encode()).digest(size)) if size else b""
 
 
 def generation_of(content: bytes) -> int:
-    """Return the generation that `content` matches exactly, or -1 if it is truncated, mixed or corrupt."""
+    """Return the generation (version) number from which `generation_bytes` produced `content`.
+
+    Return -1 if the content is truncated, corrupt or a mix of two generations.
+    """
     if not content:
         return 0
     if len(content) < _HEAD.size:
@@ -136,7 +145,7 @@ def generation_of(content: bytes) -> int:
 
 
 def _file_client(history: History, root: str, seed: int, number: int) -> Step:
-    """Return a function that performs one random file operation. Static files are only read."""
+    """Return a function that performs one random file operation. Files that are written once at setup are only read."""
     rng = random.Random(f"book {seed} {number}")  # noqa: S311 - a seed must replay
     generations = itertools.count((number + 1) * 1_000_000 + 1)
 
@@ -256,7 +265,7 @@ class Clients:
         self.end()
 
     def select_stage(self, elapsed_s: float) -> None:
-        """Switch the clients to the workload stage for this point in the run."""
+        """Switch the clients to the set of test files and directories for `elapsed_s`; it changes every `STAGE_S`."""
         self._stage = min(len(self._stages) - 1, int(elapsed_s / STAGE_S))
 
     def end(self) -> None:
@@ -266,9 +275,10 @@ class Clients:
             thread.join()
 
     def final_read(self) -> tuple[bytes, list[str]]:
-        """Read every object once more after recovery; return the log's content and a message for each failed read.
+        """Read all test files and directories once more after the cluster has recovered from the last fault.
 
-        The content is empty if no record was acknowledged and the log does not exist.
+        Return the content of the log file that the appenders share, and a message for each failed read. The content is
+        empty if no record was acknowledged and that file does not exist.
         """
         log, failures = b"", []
         with self._make_client() as client:
@@ -311,7 +321,7 @@ class Clients:
             self._steps[self._stage][number](client)
 
     def _append(self, client: DfsClient, number: int) -> None:
-        """Append records until stopped. A failed appender is replaced, because its last outcome is unknown."""
+        """Append records until stopped. A failed appender is replaced, since its last record's outcome is unknown."""
         identity, sequence = number * IDENTITIES, 0
         appender: Appender | None = None
         while not self._stop.wait(self._think_s):
@@ -330,7 +340,7 @@ class Clients:
             appender.abandon()  # every record has been acknowledged, so nothing is discarded
 
     def _copy(self, client: DfsClient, _number: int) -> None:
-        """Alternate between reading the log and reading a fresh copy of it, concurrently with the appenders.
+        """Alternately read the log file that the appenders share and a fresh copy of it, while appends continue.
 
         Each read must include everything that was acknowledged or read before it began.
         """

@@ -39,7 +39,10 @@ class ServerView:
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The result of the poll that began at `at_s`. `status_age_s` is the age of the leader's status, or 0."""
+    """The state of the masters and chunk servers, as observed by the status poll that began at time `at_s`.
+
+    `status_age_s` is the age of the last cluster status received from the leader, or 0.
+    """
 
     at_s: float
     masters: tuple[MasterView, ...]
@@ -103,7 +106,7 @@ def health_problems(view: ClusterView, faulted: Collection[str] = ()) -> list[st
 def refusals(
     view: ClusterView, kinds: Collection[FaultKind], servers_max: int, least_replicated: LeastReplicated
 ) -> list[str]:
-    """Return the reasons why a run with these kinds of faults must not start."""
+    """Return the reasons why a chaos run that injects these kinds of faults must not start on this cluster."""
     found = health_problems(view)
     if any(kind.target.is_master for kind in kinds) and len(view.masters) - 1 < view.quorum:
         found.append(
@@ -150,7 +153,10 @@ def reason_to_delay(
 
 
 def reason_to_abort(view: ClusterView, faulted: Collection[str], servers_max: int) -> str:
-    """Return why the run must abort, or an empty string. `faulted` holds the nodes that are faulted or recovering."""
+    """Return why the chaos run must abort, or an empty string.
+
+    `faulted` holds the nodes that have an injected fault or are recovering from one.
+    """
     masters = {master.name for master in view.masters}
     unresponsive = [
         m for m in view.masters if not m.role and m.unresponsive_s > UNRESPONSIVE_S_MAX and m.name not in faulted
@@ -171,7 +177,7 @@ def reason_to_abort(view: ClusterView, faulted: Collection[str], servers_max: in
     left = view.replication - len(set(faulted) - masters)
     if view.single_s > SINGLE_S_MAX and left > 1:
         chunks = count_text(view.single, "chunk has", "chunks have")
-        return f"{chunks} had one live replica for {view.single_s:.0f} s, expected {left}"
+        return f"{chunks} had only one live replica for {view.single_s:.0f} s; the injected faults should leave {left}"
     if len(set(faulted) - masters) > servers_max:
         return f"more than {count_text(servers_max, 'chunk server is', 'chunk servers are')} down"
     return ""

@@ -42,7 +42,7 @@ TREE_TIMEOUT_S = 60.0  # the cluster may still be recovering
 
 
 class ResumeProcess(msgspec.Struct, frozen=True, tag="resume_process"):
-    """Send SIGCONT to a paused process, identified as in dfs.local.process."""
+    """An undo step that sends SIGCONT to a paused process, identified by pid, start time and boot ID."""
 
     name: str
     pid: int
@@ -57,7 +57,7 @@ class ResumeProcess(msgspec.Struct, frozen=True, tag="resume_process"):
 
 
 class StartNode(msgspec.Struct, frozen=True, tag="start_node"):
-    """Start a node of a local cluster unless it is running."""
+    """An undo step that starts a node of a local cluster unless it is running."""
 
     name: str
     config: str
@@ -78,7 +78,7 @@ class StartNode(msgspec.Struct, frozen=True, tag="start_node"):
 
 
 class RunCommand(msgspec.Struct, frozen=True, tag="run_command"):
-    """Run the user's command that starts or resumes a node."""
+    """An undo step that runs the user's command to start or resume a node."""
 
     name: str
     words: tuple[str, ...]
@@ -91,7 +91,7 @@ class RunCommand(msgspec.Struct, frozen=True, tag="run_command"):
 
 
 class RemoveFile(msgspec.Struct, frozen=True, tag="remove_file"):
-    """Remove the file that fills a disk."""
+    """An undo step that removes the file that was created to fill a disk."""
 
     path: str
 
@@ -106,7 +106,7 @@ class RemoveFile(msgspec.Struct, frozen=True, tag="remove_file"):
 
 
 class RemoveTree(msgspec.Struct, frozen=True, tag="remove_tree"):
-    """Remove the working directory of the run from the cluster."""
+    """An undo step that removes the chaos run's working directory from the cluster."""
 
     path: str
     config: str
@@ -121,7 +121,7 @@ class RemoveTree(msgspec.Struct, frozen=True, tag="remove_tree"):
 
 
 class RemoveCluster(msgspec.Struct, frozen=True, tag="remove_cluster"):
-    """Kill all nodes of a throw-away cluster, unmount its disks, and remove its directory."""
+    """An undo step that kills all nodes of a temporary test cluster, unmounts its disks and removes its directory."""
 
     folder: str
     config: str
@@ -175,7 +175,7 @@ def run_subprocess(words: Sequence[str]) -> str:
 
 
 class Head(msgspec.Struct, frozen=True, tag="head"):
-    """The header line of a journal. `masters` holds addresses, which distinguish clusters with the same name."""
+    """The header line of an undo journal. The addresses in `masters` distinguish clusters with the same name."""
 
     run_id: str
     cluster: str
@@ -212,7 +212,7 @@ class Journal:
 
     @classmethod
     def begin(cls, directory: Path, head: Head) -> Journal:
-        """Create the journal for a new run."""
+        """Create the undo journal for a new chaos run."""
         path = directory / f"{head.run_id}{SUFFIX}"
         try:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -227,7 +227,7 @@ class Journal:
 
     @classmethod
     def resume(cls, path: Path) -> Journal:
-        """Open the journal of a dead run; raise `Conflict` if the run is still alive."""
+        """Open the undo journal of a chaos run whose process died; raise `Conflict` if the process is still alive."""
         try:
             file = path.open("r+b", buffering=0)
         except OSError as error:
@@ -236,7 +236,9 @@ class Journal:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             file.close()
-            raise Conflict(f"the run that owns {path} is still active; Ctrl-C stops it and undoes its faults") from None
+            raise Conflict(
+                f"the chaos run that owns {path} is still active; Ctrl-C stops it and undoes its faults"
+            ) from None
         head, steps, complete_size = _read(path)
         file.truncate(complete_size)  # drop a torn last line, which would corrupt the next one
         file.seek(0, os.SEEK_END)
@@ -279,9 +281,10 @@ class Journal:
 
 
 def undo_all(journal: Journal) -> list[str]:
-    """Execute all pending steps, newest first, and return a message for each failure. Failed steps stay pending.
+    """Execute all pending undo steps, newest first, and return a message for each failure.
 
-    For a throw-away cluster only the removal is executed, since its daemons need not be restarted first.
+    Failed steps stay pending. If the cluster was created for this chaos run, only the step that removes the cluster is
+    executed, since its daemons need not be restarted first.
     """
     failures = []
     steps = journal.steps
@@ -299,7 +302,7 @@ def undo_all(journal: Journal) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Unfinished:
-    """The journal of a run that is still active (`is_alive`) or that died with pending `steps`."""
+    """The undo journal of a chaos run that is still active (`is_alive`) or that died with pending undo `steps`."""
 
     path: Path
     head: Head
@@ -333,7 +336,7 @@ def unfinished(directory: Path, damaged: dict[Path, str] | None = None) -> list[
 
 
 def _read(path: Path) -> tuple[Head, dict[int, Step], int]:
-    """Return the header, the pending undo steps, and the size in bytes of the complete lines."""
+    """Parse an undo journal; return its header, its pending steps, and the size in bytes of its complete lines."""
     try:
         size = path.stat().st_size
         if size > FILE_SIZE_MAX:

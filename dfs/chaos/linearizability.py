@@ -21,7 +21,11 @@ UNKNOWN: Any = type("Unknown", (), {"__repr__": lambda _self: "UNKNOWN"})()  # t
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call on the object `key`. `begun` and `ended` are global event numbers; `ended` is None if indeterminate."""
+    """One operation on the object `key` in a recorded history.
+
+    `begun` and `ended` are the positions of its invocation and response in the global order of events. `ended` is None
+    if the outcome is unknown.
+    """
 
     key: Hashable
     name: str
@@ -45,7 +49,10 @@ class Model:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a check. On failure, `explanation` shows the longest valid prefix and the call that is stuck."""
+    """The result of a linearizability check.
+
+    On failure, `explanation` describes the longest valid order of calls and the call that cannot follow it.
+    """
 
     is_linearizable: bool
     explanation: str = ""
@@ -62,7 +69,7 @@ class _Event:
         self.previous: _Event | None = None
 
     def unlink(self) -> None:
-        """Unlink the invocation and its response."""
+        """Remove this invocation event and its response event from the linked list."""
         for event in (self, self.end):
             if event is not None and event.previous is not None:
                 event.previous.next = event.next

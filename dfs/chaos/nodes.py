@@ -46,7 +46,7 @@ class Injector:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A daemon and the faults that it supports. `where` describes how it is controlled, for the plan summary."""
+    """A daemon and the faults that can be injected into it. `where` tells the user how the daemon is controlled."""
 
     name: str
     is_master: bool
@@ -196,7 +196,10 @@ def _is_ours(pid: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Commands:
-    """Command templates with the placeholders {name}, {role} and {host}. An empty template disables its fault."""
+    """The user's commands that stop, start, pause and resume daemons, with placeholders {name}, {role} and {host}.
+
+    If a command is empty, the fault that needs it is not available.
+    """
 
     stop: str = ""
     start: str = ""
@@ -226,7 +229,7 @@ SYSTEMD = Commands(
 def command_nodes(
     config: ClusterConfig, commands: Commands, names: Iterable[str], where: str = "the given commands"
 ) -> list[Node]:
-    """Return the named daemons, controlled by the given commands."""
+    """Return the named daemons as fault targets that are controlled through the user's command templates."""
     commands.check()
     found = []
     for name in names:

@@ -103,7 +103,7 @@ class History:
         return result
 
     def _record(self, call: TimedCall, outcome: str = "") -> TimedCall:
-        """Record the completion of a call. `outcome` overrides the label under which it is counted."""
+        """Add a completed call to the history. `outcome` overrides the label under which the statistics count it."""
         with self._lock:
             call = call._replace(ended_s=time.monotonic())
             self.timed.append(call)
@@ -132,7 +132,7 @@ class Acknowledged(NamedTuple):
 
 
 class Copied(NamedTuple):
-    """A read of the log, or of a copy of it, that was concurrent with appends."""
+    """A read of the shared record-append file, or of a copy of it, made while records were being appended."""
 
     size: int  # bytes
     crc: int  # CRC32C of the content
@@ -198,18 +198,21 @@ def check_exactly_once(content: bytes, acknowledged: Iterable[Acknowledged]) -> 
 
 
 def check_copies(content: bytes, copies: Iterable[Copied]) -> None:
-    """Raise AssertionError unless each copy is a prefix of the file and includes all earlier acknowledged records."""
+    """Check the reads made during the appends against the final file; raise AssertionError on a violation.
+
+    Each read must be a prefix of the final content and include all records acknowledged before the read began.
+    """
     crc, at = 0, 0
     for copy in sorted(copies):
         size = count_text(copy.size, "byte")
         _require(
             copy.size >= copy.acknowledged,
-            f"a copy has {size}, though {copy.acknowledged} had been acknowledged or read before",
+            f"a read of the appended file returned {size}, but {copy.acknowledged} were acknowledged or read before",
         )
         crc, at = crc32c(content[at : copy.size], crc), copy.size
         _require(
             copy.size <= len(content) and crc == copy.crc,
-            f"a copy of {size} is not a prefix of the final file, which has {len(content)}",
+            f"a read returned {size}, not a prefix of the final file of {len(content)} bytes",
         )
 
 

@@ -26,7 +26,7 @@ VIOLATION_CHARS_SHOWN = 2000  # characters per violation in the text report; rep
 
 @dataclass(frozen=True, slots=True)
 class About:
-    """The metadata of a run. `again` is the command that repeats its plan."""
+    """The metadata of a chaos run. `again` is the command that repeats the run with the same fault schedule."""
 
     run_id: str
     cluster: str
@@ -73,7 +73,7 @@ def write(directory: Path, report: Report, run_log: RunLog, calls: Sequence[Time
 
 
 def _row(call: TimedCall, began_s: float) -> dict[str, Any]:
-    """Return a row of history.jsonl. Times are relative to the start of the run, so setup calls have negative ones."""
+    """Convert a call to a row of history.jsonl. Times count from the chaos run's start; setup times are negative."""
     return {
         "begin_s": round(call.begun_s - began_s, 6),
         "end_s": round(call.ended_s - began_s, 6),
@@ -97,7 +97,7 @@ def write_pictures(directory: Path, report: Report) -> list[Path]:
 
 
 def load(directory: Path) -> Report:
-    """Return the report that a run wrote into `directory`."""
+    """Load the report that `dfs chaos run` wrote into `directory`."""
     path = directory / JSON
     try:
         return _DECODER.decode(path.read_bytes())
@@ -149,7 +149,7 @@ def lines(report: Report) -> Iterator[str]:
     for name, count in verdict.calls.items():
         yield f"  {name:<32} {count:>8}"
     yield ""
-    yield f"to repeat this plan: {about.again}"
+    yield f"to repeat this fault schedule: {about.again}"
 
 
 def _title(report: Report) -> str:

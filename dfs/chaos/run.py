@@ -1,4 +1,4 @@
-"""Execute a fault plan against a cluster within the safety limits, and always undo the faults.
+"""Inject the scheduled faults of a chaos run within the safety limits, and always undo them.
 
 One thread injects and undoes faults. Signal handlers only call `stop`, so a signal never interrupts an undo. A second
 thread polls the cluster, so that the safety checks use its observed state rather than the plan.
@@ -132,7 +132,10 @@ def find_least_replicated(client: DfsClient) -> LeastReplicated:
 
 @dataclass(slots=True)
 class _ActiveFault:
-    """An injected fault from which the cluster has not recovered. `undos` holds the pending actions, run in reverse."""
+    """An injected fault from which the cluster has not recovered yet.
+
+    `undos` holds the pending actions that revert the fault; they are executed in reverse order.
+    """
 
     fault: Fault
     targets: tuple[str, ...]
@@ -145,7 +148,7 @@ class _ActiveFault:
 
 
 class _Track:
-    """A sequence of faults that run one at a time. The masters and the chunk servers each have one track."""
+    """A queue of faults that are injected one at a time. There is one for the masters and one for the chunk servers."""
 
     def __init__(self, faults: Iterable[Fault]) -> None:
         self.waiting = deque(faults)
@@ -158,7 +161,7 @@ class _Track:
 
 
 class ChaosRun:
-    """A single execution of a fault plan.
+    """One chaos run: injects the scheduled faults into a cluster and undoes them.
 
     The run may exceed `duration_s` by up to `late_s` to finish faults that were delayed, as on a busy machine.
     """
@@ -187,7 +190,7 @@ class ChaosRun:
         self.run_log = RunLog(time.monotonic())
 
     def stop(self, reason: str) -> None:
-        """Ask the run to stop at its next tick. Safe to call from a signal handler."""
+        """Ask the fault injection loop to stop at its next iteration. Safe to call from a signal handler."""
         self._stopped = self._stopped or reason
         self._stop.set()
 
@@ -201,7 +204,7 @@ class ChaosRun:
         return self._tracks[0].faulted | self._tracks[1].faulted
 
     def perform(self, clients: Clients, monitor: Monitor) -> RunLog:
-        """Inject and undo faults until the run ends or is stopped, then undo any active fault and await recovery."""
+        """Inject and undo faults until the time is up or `stop` is called; then undo the rest and await recovery."""
         self.run_log = run_log = RunLog(time.monotonic())
         try:
             while not self._is_over() and not self._stop.wait(TICK_S):
@@ -225,7 +228,7 @@ class ChaosRun:
     # --- safety limits from dfs.chaos.guard; the test suite overrides them for its own clusters
 
     def reason_to_abort(self, view: ClusterView) -> str:
-        """Return why the run must abort, or an empty string."""
+        """Return why the chaos run must abort, or an empty string if it may continue."""
         return guard.reason_to_abort(view, self.faulted, self._servers_max)
 
     def reason_to_delay(self, view: ClusterView, fault: Fault, targets: Sequence[str]) -> str:
@@ -273,7 +276,7 @@ class ChaosRun:
             self.stop(f"{', '.join(active.targets)} did not recover within {self.recovery_s:g} s")
 
     def _try_inject(self, track: _Track, fault: Fault, view: ClusterView) -> None:
-        """Inject the next planned fault of a sequence when it is due and safe; skip it without a safe target."""
+        """Inject the next queued fault once it is due and safe; skip the fault if no node can safely be targeted."""
         now_s, due_s = self._elapsed_s(), max(fault.begin_s, track.whole_s + SETTLED_S)
         if now_s + fault.end_s - fault.begin_s > self._duration_s + self._late_s:
             track.waiting.popleft()  # no time left for it
@@ -281,7 +284,11 @@ class ChaosRun:
         if now_s < due_s:
             return
         targets = fault.pick(candidates(self._nodes.values(), fault, view.leader))
-        reason = self.reason_to_delay(view, fault, targets) if targets else "no controllable daemon matches"
+        reason = (
+            self.reason_to_delay(view, fault, targets)
+            if targets
+            else "no controllable daemon matches the fault's target"
+        )
         if reason:
             if now_s - max(fault.begin_s, track.whole_s) > SKIP_AFTER_S or not targets:
                 track.waiting.popleft()

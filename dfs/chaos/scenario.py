@@ -1,9 +1,9 @@
-"""Generate the fault plan of a chaos run from its seed: which faults, when, and for how long.
+"""Generate the fault schedule of a chaos run from its random seed: which faults, when, and for how long.
 
 dfs.chaos.guard decides whether a fault is safe when it is due, and dfs.chaos.nodes injects it.
 
-The masters and the chunk servers each have a track with at most one fault at a time. Targets are selected from `choice`
-at injection time, because the leader may have changed by then.
+At most one master fault and one chunk server fault are active at a time. The target nodes are selected at injection
+time, with the random number `Fault.choice`, because the leader may have changed by then.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ FIRST_S = 2.0  # minimum time before the first fault, as a baseline
 
 
 class Action(enum.Enum):
-    """What a fault does to a daemon. The first three do not affect its stored data."""
+    """What a fault does to a daemon. `KILL`, `PAUSE` and `RESTART` do not affect its stored data."""
 
     KILL = "kill"  # SIGKILL, then start
     PAUSE = "pause"  # SIGSTOP, then SIGCONT
@@ -38,7 +38,7 @@ class Action(enum.Enum):
 
 
 class Target(enum.Enum):
-    """The nodes that a fault targets. The last three lose the quorum and are never used on a user's cluster."""
+    """The nodes that a fault targets. Targets that break the masters' quorum are never used on a user's cluster."""
 
     LEADER = "leader"
     FOLLOWER = "follower"
@@ -58,7 +58,7 @@ class Target(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class FaultKind:
-    """An action and its target, written as `kill-leader` or `pause-server`."""
+    """A kind of fault: an action and the nodes that it targets, written as `kill-leader` or `pause-server`."""
 
     action: Action
     target: Target
@@ -83,7 +83,10 @@ KINDS: dict[str, FaultKind] = {str(kind): kind for kind in NON_DESTRUCTIVE + DES
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A planned fault, in seconds since the start of the run. `choice`, in [0, 1), selects `count` targets."""
+    """A scheduled fault. `begin_s` and `end_s` are in seconds since the start of the chaos run.
+
+    `choice` is a random number in [0, 1) that determines which `count` of the candidate nodes are targeted.
+    """
 
     begin_s: float
     end_s: float
@@ -92,7 +95,7 @@ class Fault:
     count: int = 1
 
     def pick(self, names: Sequence[str]) -> tuple[str, ...]:
-        """Select the targets from the sorted names of the candidates."""
+        """Select the nodes to inject this fault into, from the sorted `names` of the candidate nodes."""
         first, count = int(self.choice * len(names)), self.count
         if self.kind.target.loses_quorum:
             count = 2 if self.kind.target is Target.TWO_MASTERS else len(names)

@@ -58,7 +58,10 @@ DISK_SIZE_MIB = 256  # a tmpfs uses this much memory only while it is full
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
-    """The options of a run. `config` is None for a throw-away cluster; empty `kinds` means all supported faults."""
+    """The options of a chaos run.
+
+    `config` is None if the run creates its own temporary cluster. If `kinds` is empty, all supported faults are used.
+    """
 
     config: ClusterConfig | None
     duration_s: float
@@ -75,7 +78,7 @@ class RunOptions:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The plan of a run. Each of `steps` has the keys begin_s, end_s, fault, targets and action."""
+    """The fault schedule of a chaos run. Each of `steps` has the keys begin_s, end_s, fault, targets and action."""
 
     options: RunOptions
     seed: int
@@ -85,7 +88,7 @@ class Plan:
     refusals: tuple[str, ...]
 
     def summary(self) -> Iterator[str]:
-        """Yield the lines that the user sees before confirming the run."""
+        """Yield the lines that describe the fault schedule to the user, who then confirms the chaos run."""
         options = self.options
         if options.config is None:
             yield f"a throw-away cluster on this machine: {MASTERS} masters, {CHUNK_SERVERS} chunk servers"
@@ -109,7 +112,7 @@ class Plan:
             yield from (f"REFUSED: {words}" for words in self.refusals)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the plan with stable keys."""
+        """Return the fault schedule as a JSON object, whose keys stay the same across releases."""
         return {
             "cluster": None if self.options.config is None else self.options.config.name,
             "seed": self.seed,
@@ -124,7 +127,7 @@ class Plan:
 
 
 def plan(options: RunOptions) -> Plan:
-    """Return the plan of a run, including any reasons to refuse it. Does not modify the cluster."""
+    """Return the fault schedule of a chaos run, with any reasons not to start it. Does not modify the cluster."""
     seed = secrets.randbelow(SEED_MAX) if options.seed is None else options.seed
     if options.config is None:
         return _plan_throw_away(options, seed)
@@ -143,18 +146,18 @@ def plan(options: RunOptions) -> Plan:
     if not nodes:
         found.append("found no running daemon of `dfs up` on this machine; use --pid, --systemd or --stop-command")
     elif not faults:
-        found.append("the plan has no faults; increase --for, or select other faults or daemons")
+        found.append("no faults could be scheduled; increase --for, or select other faults or daemons")
     found += _conflicting_runs(options.config)
     steps = tuple(step for fault in faults for step in _steps(fault, nodes, view.leader))
     return Plan(options, seed, faults, tuple(nodes), steps, tuple(found))
 
 
 def _plan_throw_away(options: RunOptions, seed: int) -> Plan:
-    """Plan a run on a throw-away cluster. Its daemons do not exist yet, so the steps name roles instead."""
+    """Schedule the faults for a temporary test cluster. It is not running yet, so targets are roles, not node names."""
     possible = [kind for kind in (*NON_DESTRUCTIVE, *DESTRUCTIVE) if kind.action is not Action.FILL or _may_mount()]
     kinds = [kind for kind in possible if not options.kinds or kind in options.kinds]
     faults = plan_faults(seed, options.duration_s, kinds, options.outage_s, options.servers_max)
-    found = [] if faults else ["the plan has no faults; increase --for, or select other faults"]
+    found = [] if faults else ["no faults could be scheduled; increase --for, or select other faults"]
     found += [f"{kind} requires permission to mount a tmpfs" for kind in options.kinds if kind not in possible]
     if options.servers_max > REPLICATION - 1:
         found.append(f"with replication {REPLICATION}, --servers-down must be at most {REPLICATION - 1}")
@@ -165,7 +168,10 @@ def _plan_throw_away(options: RunOptions, seed: int) -> Plan:
 
 
 def _find_nodes(options: RunOptions, config: ClusterConfig) -> list[Node]:
-    """Return the controllable daemons. In order of precedence: --pid, commands, --systemd, `dfs up` pid files."""
+    """Return the daemons that faults can be injected into.
+
+    In order of precedence, they come from --pid, the --*-command options, --systemd, or the pid files of `dfs up`.
+    """
     found = {node.name: node for node in local_nodes(config)}
     if options.has_systemd:
         found |= {node.name: node for node in systemd_nodes(config)}
@@ -197,7 +203,7 @@ def _steps(fault: Fault, nodes: Sequence[Node], leader: str) -> list[dict[str, A
     injectors = {node.name: node.injectors for node in nodes}
     targets = fault.pick(candidates(nodes, fault, leader))
     return [_step(fault, name, injectors[name][fault.kind.action].description) for name in targets] or [
-        _step(fault, "no target", "skipped unless a daemon matches by then")
+        _step(fault, "no target", "skipped unless a controllable daemon has that role by then")
     ]
 
 
@@ -207,7 +213,7 @@ def _step(fault: Fault, targets: str, action: str) -> dict[str, Any]:
 
 
 def _conflicting_runs(config: ClusterConfig, run_id: str = "") -> list[str]:
-    """Describe other runs on the same cluster that are still active or that died with pending undo steps."""
+    """Describe other chaos runs on the same cluster that are still active or that died without undoing their faults."""
     found = []
     addresses = tuple(master.address for master in config.masters)
     for one in unfinished(state_directory()):
@@ -225,7 +231,7 @@ def _conflicting_runs(config: ClusterConfig, run_id: str = "") -> list[str]:
 
 
 def run(options: RunOptions, planned: Plan, directory: Path | None, say: Callable[[str], None]) -> tuple[Report, Path]:
-    """Execute the plan, undo all faults, check the history, and return the report and its directory."""
+    """Inject and undo the scheduled faults, check the clients' results, and return the report and its directory."""
     begun_ms = SYSTEM_CLOCK.wall_ms()
     run_id = f"{time.strftime('%Y%m%d-%H%M%S', time.localtime(begun_ms / 1000))}-{secrets.token_hex(2)}"
     config = options.config or _throw_away_config()
@@ -283,7 +289,7 @@ def _break(
     chaos = ChaosRun(nodes, planned.faults, options.duration_s, options.servers_max, journal=journal, say=say_when)
 
     def stop(number: int, _frame: FrameType | None) -> None:
-        """Stop the run gracefully on a termination signal."""
+        """Stop the chaos run gracefully on a termination signal."""
         if chaos.is_stopped:
             say("undoing the faults; this cannot be interrupted")
         chaos.stop(f"by {signal.Signals(number).name}")
@@ -311,7 +317,10 @@ def _throw_away_config() -> ClusterConfig:
 
 
 def _start_throw_away(config: ClusterConfig, journal: Journal, *, with_disks: bool) -> dict[str, Path]:
-    """Journal the removal of a throw-away cluster, then start it. Return the mount point of each node's tmpfs."""
+    """Start a temporary test cluster and return the mount point of each node's tmpfs.
+
+    The step that removes the cluster is written to the undo journal first, so that a killed run can be cleaned up.
+    """
     directory, local = config.source.parent, LocalCluster(config)
     disks = {name: directory / name for name in local.names} if with_disks else {}
     journal.add(RemoveCluster(str(directory), str(config.source), tuple(map(str, disks.values()))))
@@ -338,7 +347,10 @@ def _may_mount() -> bool:
 
 
 def conclude(about: About, clients: Clients, run_log: RunLog, excuses: Collection[str] = ()) -> Report:
-    """Read the final state, check the history, and build the report. For `excuses`, see `check_run`."""
+    """Read the test files one last time, check the recorded client operations, and build the chaos run's report.
+
+    `excuses` names the kinds of faults during which reads may fail because the masters have no quorum.
+    """
     if clients.crash is not None:
         raise clients.crash
     log, unusable = clients.final_read()
@@ -347,7 +359,7 @@ def conclude(about: About, clients: Clients, run_log: RunLog, excuses: Collectio
 
 
 def _repeat_command(planned: Plan) -> str:
-    """Return the command that repeats a plan."""
+    """Return the `dfs chaos` command line that repeats a run with the same fault schedule."""
     options = planned.options
     words = ["dfs", "chaos", "run", "--seed", str(planned.seed), "--for", f"{options.duration_s:g}s"]
     words += ["--throw-away"] if options.config is None else ["--config", str(options.config.source)]
@@ -384,7 +396,7 @@ class UndoResult:
 
 
 def undo_unfinished(*, is_list: bool = False) -> list[UndoResult]:
-    """Execute the pending undo steps of this user's dead runs, or only list them if `is_list`."""
+    """Undo the faults left by this user's chaos runs that died. With `is_list`, only list the pending undo steps."""
     damaged: dict[Path, str] = {}
     readable = unfinished(state_directory(), damaged)
     found = [UndoResult(path.stem, failed=[words]) for path, words in damaged.items()]

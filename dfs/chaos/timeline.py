@@ -35,7 +35,7 @@ STEPS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600)
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """Time series with one value per slot of `slot_s` seconds. A latency is None if no call completed in the slot."""
+    """Throughput and latency for each interval of `slot_s` seconds. A latency is None if no call completed in it."""
 
     duration_s: float
     slot_s: float
@@ -177,7 +177,7 @@ class Chart:
             yield self._curve(self._rates_top, enumerate(value / ceiling for value in rates[curve]), colour)
 
     def _latencies(self) -> Iterator[str]:
-        """Yield the latency panel. Its scale is logarithmic, to show both milliseconds and seconds."""
+        """Yield the SVG of the latency panel. Its scale is logarithmic, to show both milliseconds and seconds."""
         timeline = self._timeline
         worst = max((value for value in timeline.slow_s if value is not None), default=LATENCY_MIN_S)
         decades = max(1, math.ceil(math.log10(max(worst, LATENCY_MIN_S * 1.01) / LATENCY_MIN_S)))
@@ -191,7 +191,7 @@ class Chart:
                     yield self._curve(self._latency_top, heights, colour)
 
     def _panel(self, top: float, title: str, ticks: Mapping[float, str]) -> Iterator[str]:
-        """Yield a panel's frame and grid. `ticks` maps fractions of the panel's height to their labels."""
+        """Yield the SVG of a chart panel's frame and grid. `ticks` maps fractions of its height to axis labels."""
         width = self._width - RIGHT - LEFT
         yield _text(LEFT, top - 8, title, colour="#333333", size=12, weight="bold")
         yield _tag("rect", x=LEFT, y=top, width=width, height=PANEL, fill="none", stroke="#333333")
@@ -201,7 +201,7 @@ class Chart:
             yield _text(LEFT - 8, y + 4, description, anchor="end")
 
     def _curve(self, top: float, heights: Iterable[tuple[int, float]], colour: str) -> str:
-        """Return a curve through the given (slot, fraction of the panel's height) points."""
+        """Return an SVG curve through points given as (time interval index, fraction of the panel's height)."""
         points = [(self._x((slot + 0.5) * self._timeline.slot_s), top + PANEL * (1 - share)) for slot, share in heights]
         if len(points) == 1:
             return _tag("circle", cx=points[0][0], cy=points[0][1], r=1.8, fill=colour)

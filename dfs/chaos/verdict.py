@@ -36,7 +36,10 @@ class ExecutedFault:
 
 @dataclass(slots=True)
 class RunLog:
-    """What a run did. `stopped` is the reason if it ended early; `left` describes what could not be undone."""
+    """The record of a chaos run: the faults that it injected and those that it skipped.
+
+    `stopped` is the reason if the run ended early. `left` describes the changes that could not be undone.
+    """
 
     began_s: float
     moments: list[ExecutedFault] = field(default_factory=list)
@@ -47,7 +50,7 @@ class RunLog:
 
 
 class Outcome(enum.Enum):
-    """The overall result of a run. The value is the exit code."""
+    """The overall result of a chaos run. The value is the command's exit code."""
 
     CLEAN = 0
     BROKEN = 1
@@ -65,7 +68,10 @@ class Guarantee:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """An interval without a successful write, in seconds since the start. `faults` lists the overlapping faults."""
+    """A write stall: an interval in which no write succeeded, in seconds since the start of the chaos run.
+
+    `faults` lists the injected faults that overlap the interval.
+    """
 
     begin_s: float
     end_s: float
@@ -78,7 +84,7 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The results of all checks, with statistics. `doubts` lists the reasons why the run is inconclusive."""
+    """The results of all checks of a chaos run, with statistics. `doubts` lists any reasons why it is inconclusive."""
 
     promises: tuple[Guarantee, ...]
     doubts: tuple[str, ...]
@@ -104,7 +110,7 @@ def check_run(
     copies: Sequence[Copied] = (),
     excuses: Collection[str] = (),
 ) -> Verdict:
-    """Check all guarantees.
+    """Check the recorded client operations of a chaos run against each of the cluster's guarantees.
 
     `log` is the final content of the appenders' file, and `unusable` lists the failures of the final read. `excuses`
     names the kinds of faults during which reads may fail because the masters have no quorum.
@@ -142,7 +148,10 @@ def check_run(
 
 
 def _linearizable(history: History, name: str, *, is_file: bool) -> Guarantee:
-    """Check each file or each directory for linearizability. Corrupt content reads as generation -1, which fails."""
+    """Check the recorded operations on each test file, or on each test directory, for linearizability.
+
+    A read of corrupt content is recorded as version -1, which no write produces, so it fails the check.
+    """
     objects = {key: calls for key, calls in split(history.calls).items() if ("file" in str(key)) == is_file}
     broken = []
     for key, calls in sorted(objects.items(), key=lambda item: str(item[0])):
@@ -172,7 +181,7 @@ def _appends(history: History, acknowledged: Sequence[Acknowledged], log: bytes,
 
 
 def _durable(history: History, unusable: Sequence[str]) -> Guarantee:
-    """Check that static files keep their acknowledged content and that every object is readable at the end."""
+    """Check that files written once at setup keep their content, and that all test data is readable at the end."""
     stored: dict[object, object] = {}
     broken, checked = [*unusable], 0
     for call in history.timed:
