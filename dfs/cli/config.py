@@ -123,7 +123,7 @@ def _show(cli: Cli, keys: list[str], as_json: bool) -> None:
     else:
         rows = [(key, _text(value), source) for key, (value, source) in found.items()]
         if len(keys) > 1:
-            rows += [(output.display(key), _text(value), "not known, no effect") for key, value in others]
+            rows += [(output.display(key), _text(value), "unknown setting, ignored") for key, value in others]
         output.lines(output.table([("SETTING", "VALUE", "FROM"), *rows]))
 
 

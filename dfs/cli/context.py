@@ -93,7 +93,7 @@ class Cli:
         return find_config(self.config, self.environ, self.settings)
 
     def system_cluster_hint(self) -> str:
-        """Return a hint about another cluster that the user may have meant, or an empty string."""
+        """Return a hint if ./cluster.ini or the user's settings hide another cluster, or else an empty string."""
         from dfs.client.rpc.cluster_search import system_cluster_hint
 
         return self.local_config_hint() or system_cluster_hint(self.config, self.environ, self.settings)

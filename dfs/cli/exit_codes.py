@@ -65,7 +65,10 @@ class LocalError(Exception):
 
 
 class TargetExists(LocalError):
-    """A target exists and overwriting was not requested. `Failures` reports all of these in one line."""
+    """The error for a copy whose target exists when overwriting was not requested.
+
+    `Failures` combines all such errors of a command into one line.
+    """
 
     def __init__(self, target: str) -> None:
         super().__init__(f"{target} exists; add -f to replace it")
@@ -82,7 +85,7 @@ def exit_code_of(error: BaseException) -> int:
 
 
 def is_fatal(error: BaseException) -> bool:
-    """Return whether the remaining operands would fail in the same way, so the command should stop."""
+    """Return whether an error would also occur for the command's remaining paths, so that the command should stop."""
     return exit_code_of(error) in (EXIT_UNREACHABLE, EXIT_REFUSED, EXIT_CONFIG)
 
 
@@ -122,7 +125,10 @@ class Failures:
         self.kept: list[dict[str, str]] = []  # the first FAILURES_KEPT_MAX, for JSON
 
     def catch(self) -> Failures:
-        """Return a context manager that reports and suppresses an expected error; fatal errors propagate."""
+        """Return a context manager that reports and suppresses the error of one operand.
+
+        Errors that would affect every operand (see `is_fatal`) and unexpected exceptions propagate.
+        """
         return self
 
     def __enter__(self) -> None:

@@ -37,7 +37,7 @@ _MAGIC: Final = re.compile(r"[*?\[]")
 class Operand:
     """A path argument: `typed` as the user wrote it (used in output), and the absolute cluster `path`.
 
-    Both are in the cluster's form (`dfs.paths.decode_name`).
+    In both, bytes that are not valid UTF-8 are represented as `dfs.paths.decode_name` does.
     """
 
     typed: str
@@ -50,7 +50,7 @@ class Operand:
 
     @property
     def shown(self) -> str:
-        """The typed form with control characters escaped."""
+        """The path as the user typed it, with control characters escaped."""
         return display(self.typed)
 
 
@@ -121,7 +121,10 @@ class NewNames:
         self._trees: dict[str, list[str]] = {}
 
     def take(self, name: str, source: str) -> bool:
-        """Reserve `name` for `source`; return False for a repeated source, and raise if another source has it."""
+        """Reserve the target name `name` for `source`.
+
+        Return False if the same source was given before, and raise if a different source has reserved the name.
+        """
         first = self._sources.get(name)
         if first not in (None, source):
             raise same_name(first, source, name)
@@ -133,9 +136,10 @@ class NewNames:
         del self._sources[name]
 
     def merge(self, name: str, source: str) -> list[str] | None:
-        """Register `source` as a tree merged into `name`; return the earlier trees, or None if it is a repeat.
+        """Record that the directory `source` is copied into the target directory `name`.
 
-        The caller must not overwrite files that came from the earlier trees.
+        Return the source directories that this command copied there earlier, whose files the caller must not overwrite.
+        Return None if `source` is one of them.
         """
         trees = self._trees.setdefault(name, [])
         if source in trees:

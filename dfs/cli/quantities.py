@@ -70,13 +70,13 @@ class Bound:
     unit: int = 1
 
     def holds_for_size(self, size: int) -> bool:
-        """Compare bytes exactly; without a sign the size is rounded up to the unit, as `find` does."""
+        """Return whether a size matches. As in `find`, without a sign the size is first rounded up to the unit."""
         if self.sign:
             return self._holds(size, self.value * self.unit)
         return -(-size // self.unit) == self.value
 
     def holds_for_age(self, age_s: float) -> bool:
-        """Compare whole units of age, as `find -mtime` does: +1 is at least two days old."""
+        """Return whether an age matches, in whole units as `find -mtime` counts: +1 means at least two days old."""
         return self._holds(int(age_s // self.unit), self.value)
 
     def _holds(self, number: int, bound: int) -> bool:

@@ -1,4 +1,7 @@
-"""The `admin` command: masters, tails, packed files and upgrades. See admin_servers.py for chunk servers."""
+"""The `admin` command: manage masters, seal append chunks, repack small files, export metadata, finish upgrades.
+
+The subcommands for chunk servers are in admin_servers.py.
+"""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ def _show(finding: Finding) -> None:
 
 
 def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
-    """Yield findings in dependency order, skipping checks that an earlier failure makes impossible."""
+    """Yield the result of each check in dependency order, skipping checks that an earlier failure makes impossible."""
     config: ClusterConfig | None = None
     path = cli.find_config()
     try:
@@ -122,7 +122,7 @@ def _unstarted() -> ClusterConfig | None:
 
 
 def _unstarted_finding(config: ClusterConfig) -> Finding:
-    """Report that no cluster is known, and what prevents `dfs up` from starting the default one."""
+    """Return the check result for an unknown cluster, with any reason why `dfs up` cannot start the default one."""
     obstacle = LocalCluster(config).obstacle()
     what = "no cluster is known: `dfs up` has not started this one" + (f": {obstacle}" if obstacle else "")
     why = "commands use the last cluster started by `dfs up`, or the one given by --config, DFS_CONFIG or `dfs config`"
@@ -182,7 +182,7 @@ def _check_cluster(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
     try:
         status, report = client.cluster_status(), client.inspection.report()
     except DfsError as error:
-        yield fail("servers", "leader", error.message, "the chunk servers are not known", "try again")
+        yield fail("servers", "leader", error.message, "the chunk servers cannot be checked", "try again")
         return
     yield from diagnose_cluster(status, report, config, log_reasons)
     yield from diagnose_state(masters, asked_ms, status, config)

@@ -23,7 +23,7 @@ UP = frozenset({"alive", "slow"})  # server states that accept new replicas
 
 @dataclass(frozen=True)
 class Facts:
-    """The cluster state as reported by the leader."""
+    """The cluster state, as reported by the leader, on which `dfs explain` bases its output."""
 
     status: GetClusterStatusReply
     report: GetReportReply
@@ -43,7 +43,10 @@ class Group:
 
 
 def group_chunks(chunks: Sequence[tuple[int, int, ChunkVerdict]]) -> list[Group]:
-    """Group a file's (number, bytes used, verdict) tuples by placement, in order of first appearance."""
+    """Group a file's chunks by their servers and replication factor, in order of first appearance.
+
+    Each item of `chunks` is (chunk number, bytes that the file uses, chunk health).
+    """
     groups: dict[object, Group] = {}
     for number, size, verdict in chunks:
         key = (
@@ -106,7 +109,7 @@ def explain_directory(status: FileStatus, totals: Totals, endangered: Sequence[s
 
 
 def _numbers(numbers: Sequence[int], total: int) -> str:
-    """Return `Chunk 3`, `Chunks 0-4, 7`, `All 12 chunks`."""
+    """Format chunk numbers as a heading, such as `Chunk 3`, `Chunks 0-4, 7` or `All 12 chunks`."""
     if len(numbers) == total > 1:
         return f"All {total} chunks"
     runs: list[list[int]] = []
@@ -341,7 +344,7 @@ def _ago(age_ms: int) -> str:
 
 
 def _listed(names: Sequence[str], word: str = "and") -> str:
-    """Return `c1`, `c1 or c2`, `c1, c2 or c3`."""
+    """Join names into an English list, such as `c1`, `c1 or c2`, or `c1, c2 or c3`."""
     names = [*names[:NAMES_MAX], "others"] if len(names) > NAMES_MAX else names
     if len(names) <= 1:
         return "".join(names)

@@ -100,7 +100,7 @@ class _Printer:
         self._root, self._files, self._chunks, self._locations = root, files, chunks, locations
 
     def page(self, tree: str, page: SurveyFilesReply, verdicts: Sequence[ChunkVerdict]) -> None:
-        """Print one page of files under `tree`, which is the root or one of its snapshots."""
+        """Print one batch of checked files under `tree`, which is the directory being checked or a snapshot."""
         for file in page.files:
             shown = output.display(full_path(tree, file))
             problems = _problems(file, verdicts)
@@ -213,7 +213,10 @@ def full_path(root: str, file: SurveyedFile) -> str:
 
 
 def _lacks_only_raised_goal(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> bool:
-    """Whether a file has all the replicas it asks for, and is under-replicated only by another file's goal."""
+    """Whether a file is reported as under-replicated only because it shares chunks with a more replicated file.
+
+    Such a file has all the replicas that its own replication factor requires.
+    """
     bad = [verdicts[extent.chunk] for extent in file.extents if not verdicts[extent.chunk].is_healthy]
     return bool(bad) and all(
         verdict.problems == (Problem.UNDER_REPLICATED,) and verdict.good_count >= file.replication for verdict in bad

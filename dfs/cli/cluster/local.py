@@ -116,7 +116,7 @@ def _config_to_start(cli: Cli) -> tuple[Path, bool]:
 
 
 def _remember(cli: Cli, path: Path) -> None:
-    """Save the cluster as the default; reset the remote current directory if the cluster changed."""
+    """Save the cluster as the user's default; if it is a different cluster, reset the directory set by `dfs cd`."""
     settings = cli.settings
     if settings.config == str(path):
         return

@@ -51,7 +51,10 @@ def status_command(cli: Cli, as_json: bool) -> None:
 
 
 def local_log_reasons(config: ClusterConfig | None) -> dict[str, str]:
-    """Return why each local `dfs up` daemon exited or was excluded, by name; empty for another user's cluster."""
+    """Return, by name, the logged reason why each local `dfs up` daemon exited or cannot join the cluster.
+
+    The result is empty if the cluster belongs to another user.
+    """
     try:
         return {} if config is None else LocalCluster(config).log_reasons()
     except (DfsError, OSError):
@@ -185,7 +188,7 @@ class Health:
 
     @property
     def reasons(self) -> dict[str, str]:
-        """The locally known reason for each absent node, by name."""
+        """By node name, the reason in the local log why a node is down or has not joined the cluster."""
         away = [unresponsive.name for unresponsive in self.unresponsive if not unresponsive.is_refusal]
         is_led = any(master.leader for master in self.masters)
         away += [master.name for master in self.masters if not is_led or master.role not in ("leader", "follower")]
@@ -284,7 +287,7 @@ def ask_masters(
 
 
 def _cause(masters: Sequence[MasterStatus], unresponsive: Sequence[UnresponsiveMaster]) -> DfsError:
-    """Return the error that explains the missing leader, preferring a rejection if no master accepted the client."""
+    """Return the error that explains why no leader replied; if no master accepted the client, prefer a rejection."""
     refusals = [master.error for master in unresponsive if master.is_refusal]
     if refusals and not masters:
         return refusals[0]

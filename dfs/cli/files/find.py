@@ -130,7 +130,7 @@ def find_command(
 
 
 def _current_status(cli: Cli, path: str) -> FileStatus:
-    """Return a file's up-to-date status; listings lag behind appends, which do not update the mtime."""
+    """Return a file's up-to-date status. A directory listing can miss recent appends, which do not update the mtime."""
     status = cli.client.stat(path)
     pages = cli.client.inspection.survey(path, with_tails=True)
     is_growing = any(chunk.is_open for page in pages for chunk in page.chunks)

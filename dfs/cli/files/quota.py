@@ -89,7 +89,7 @@ def quota_ls(cli: Cli, directory: str | None, effective: bool, human: bool, as_j
 
 
 def columns(quota: QuotaStatus | None, *, human: bool) -> tuple[str, str, str, str]:
-    """Return the name limit, names used, byte limit and bytes used, with "-" for unset values."""
+    """Return the columns of `dfs count -q`: entry limit, entries used, byte limit and bytes used; "-" if unset."""
     if quota is None:
         return "-", "-", "-", "-"
     return (

@@ -65,7 +65,7 @@ def _only_one(lines: object, size: object) -> None:
 
 
 class _FromStart(click.IntRange):
-    """A number of lines from the beginning."""
+    """The option type for the line count of `head -n`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if str(value).startswith("-"):
@@ -109,7 +109,7 @@ def _first_lines(cli: Cli, path: str, count: int) -> Iterator[bytes]:
 
 
 def _closable(pieces: Iterator[memoryview] | Iterator[bytes]) -> Generator[bytes, None, None]:
-    """Wrap `pieces` in a closable generator, so that read-ahead stops when printing does."""
+    """Wrap an iterator of file data in a generator that can be closed, so that readahead stops when printing does."""
     for piece in pieces:
         yield bytes(piece)
 
@@ -126,7 +126,10 @@ def _after_lines(data: bytes, count: int) -> tuple[int, int]:
 
 
 class _From(click.ParamType):  # type: ignore[type-arg]
-    """`N` (from the end) or `+N` (from the start, 1-based), parsed to (is_from_start, N)."""
+    """The option type for a count of `tail`: `N` (from the end) or `+N` (from the start, 1-based).
+
+    The value is parsed to (is_from_start, N).
+    """
 
     name = "count"
 

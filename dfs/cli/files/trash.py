@@ -136,7 +136,7 @@ def _empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
 
 
 def grace_text(cli: Cli) -> str:
-    """Return a message suffix with the garbage collection delay, or an empty string if the query fails."""
+    """Return a message suffix that says when the space of deleted data is freed, or "" if the query for it fails."""
     try:
         grace_s = cli.client.inspection.report().rules.garbage_grace_s
     except DfsError:

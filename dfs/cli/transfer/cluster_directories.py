@@ -26,7 +26,7 @@ COMPARED_MAX: Final = 1000  # the number of entries compared to identify a mount
 
 
 class _RulesWithExclusions(Rules):
-    """Rules that always exclude certain directories, in addition to the user's rules."""
+    """Include/exclude rules that always exclude the given directories, in addition to the user's own patterns."""
 
     def __init__(self, rules: Rules, directories: frozenset[str]) -> None:
         super().__init__()
@@ -75,9 +75,10 @@ def check_download_target(cli: Cli, local: Path) -> None:
 
 
 def download_rules(cli: Cli, remote: str, local: Path, rules: Rules) -> tuple[Rules, list[Path]]:
-    """Return `rules` extended to exclude the directories that an upload of `local` skips, and those directories.
+    """Return `rules` extended to protect the cluster's own directories under `local`, and those directories.
 
-    Raise `LocalError` if `local` is in a node's data directory, or in the source as seen through a mount.
+    These are the cluster's mount points and its nodes' data and run directories, which an upload also skips. Raise
+    `LocalError` if `local` is in a node's data directory, or is inside the source when accessed through a mount.
     """
     check_download_target(cli, local)
     resolved = Path(os.path.realpath(local))
@@ -89,7 +90,10 @@ def download_rules(cli: Cli, remote: str, local: Path, rules: Rules) -> tuple[Ru
 
 
 def source_in_target(cli: Cli, local: Path, remote: str, *, is_upload: bool) -> str | None:
-    """Return the path of the source relative to the target, if `local` is on a mount and the target contains it."""
+    """Return the source's path relative to the target if the source lies inside the target, else None.
+
+    This can happen when the directory `local` is on a mount of the same cluster.
+    """
     resolved = Path(os.path.realpath(local))
     for directory, path in _own_mounts(cli, resolved):
         if resolved.is_relative_to(directory):
@@ -144,9 +148,10 @@ def _inside(resolved: Path, directories: Iterable[Path]) -> list[Path]:
 
 
 def upload_rules(run: Run, source: Path, target: str, rules: Rules) -> Rules:
-    """Return `rules` extended to exclude the cluster's own directories below `source`, and report each.
+    """Return `rules` extended to exclude the cluster's mount points and node directories below `source`.
 
-    Raise `LocalError` if `source` is on a mount and contains the target.
+    Each excluded directory is reported to the user. Raise `LocalError` if `source` is on a mount and contains the
+    target.
     """
     resolved = Path(os.path.realpath(source))
     own = _own_mounts(run.cli, resolved)

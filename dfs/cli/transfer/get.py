@@ -144,7 +144,7 @@ class _Downloader:
     rules: Rules
 
     def get_tree(self, root: str, local: Path, earlier: list[str]) -> None:
-        """Download a tree; `earlier` lists the trees that this command already downloaded to `local`."""
+        """Download a directory tree; `earlier` lists the source directories already downloaded to the same `local`."""
         run = self.run
         rules, skipped = download_rules(run.cli, root, local, self.rules)
         for directory in skipped:
@@ -152,7 +152,7 @@ class _Downloader:
             run.skip(f"{directory}: skipped: this directory belongs to the cluster")
 
         def replaced_by(path: str) -> str | None:
-            """Return the file from an earlier source directory of this command that has the same target, if any."""
+            """Return the file in an earlier source directory of this command that has the same local target, if any."""
             return next(filter(run.cli.client.exists, (path_rules.join(tree, path) for tree in earlier)), None)
 
         def by_itself(item: UnpackItem) -> None:

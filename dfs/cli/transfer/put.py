@@ -298,7 +298,7 @@ def _exists(target: str) -> TargetExists:
 
 
 def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier: list[str]) -> None:
-    """Upload a tree; `earlier` lists the trees that this command already uploaded to `target`."""
+    """Upload a directory tree; `earlier` lists the source directories already uploaded to the same `target`."""
     rules = upload_rules(run, source, target, options.rules)
     make_root(run.cli.client, target, parents=options.parents)
     below = replace(options, parents=True, skips_existing=False)  # existence is checked per directory listing instead
@@ -314,7 +314,7 @@ def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier:
         return act
 
     def needs_own_upload(facts: os.stat_result) -> bool:
-        """Whether a small file must be uploaded individually instead of packed with others."""
+        """Whether a small file must be uploaded individually instead of sharing a chunk with other small files."""
         is_undated = options.preserve and time_ms(facts) != facts.st_mtime_ns // 1_000_000
         return options.is_growing or is_undated or not has_true_size(facts)
 
@@ -333,7 +333,7 @@ def _put_tree(run: Run, source: Path, target: str, options: PutOptions, earlier:
         return path_rules.basename(path) in files_in(path_rules.parent(path))
 
     def replaced_by(path: Path) -> str | None:
-        """Return the file from an earlier source directory of this command that has the same target, if any."""
+        """Return the file in an earlier source directory of this command that maps to the same cluster path, if any."""
         others = (Path(tree, path.relative_to(source)) for tree in earlier)
         return next((str(one) for one in others if one.is_file() and not one.is_symlink()), None)
 

@@ -39,7 +39,7 @@ class Run:
         self.began_s = time.time()  # wall clock, for comparison with file mtimes
 
     def advance(self, size: int) -> None:
-        """Count transferred bytes; raise `Stopped` if the run was aborted."""
+        """Count transferred bytes; raise `Stopped` if the transfer was aborted."""
         if self.workers is not None:
             self.workers.check()
         self.progress.advance(size)
@@ -69,7 +69,7 @@ class Run:
     def summary(
         self, done: str, as_json: bool, prints_text: bool, *, includes_removed: bool = False, is_dry: bool = False
     ) -> None:
-        """Print the final summary; for a dry run, omit the duration and throughput."""
+        """Print the transfer's final summary; for a dry run, omit the duration and throughput."""
         tally, seconds = self.tally, time.monotonic() - self.started_s
         if as_json:
             names = "file_count removed_count size" if includes_removed else "file_count directory_count size"
@@ -94,7 +94,7 @@ class Run:
 
 @contextmanager
 def run_transfer(cli: Cli, total: int | None, *, in_parallel: bool) -> Iterator[Run]:
-    """Yield a `Run` with its progress bar and workers, and wait for the workers on exit."""
+    """Yield the state of a multi-file transfer, with progress bar and worker threads; wait for the workers on exit."""
     with Progress(cli.command, total) as progress:
         run = Run(cli, progress)
         if not in_parallel:
@@ -132,7 +132,7 @@ class Tally:
             self.uncertain.add(directory)
 
     def subtract_missing_directories(self, exists: Callable[[str], bool]) -> None:
-        """Subtract the directories that were never created because the uploads into them failed."""
+        """Reduce the count of created directories by those that do not exist because the uploads into them failed."""
         seen: set[str] = set()
         for uncertain in self.uncertain:
             directory = uncertain
@@ -209,14 +209,14 @@ class Progress:
 
 
 class Stopped(Exception):
-    """Raised inside a task to cancel its transfer when the run is aborted."""
+    """Raised inside a worker thread to cancel its file when the whole transfer is aborted."""
 
 
 class Workers:
     """A context manager that runs submitted tasks on `count` threads.
 
     An expected error goes to `on_failure(label, error)` and the other tasks continue. A fatal error (no quorum, wrong
-    secret) or a bug aborts the run and is raised by `finish`.
+    secret) or a bug aborts all tasks and is raised by `finish`.
     """
 
     def __init__(self, on_failure: Callable[[str, BaseException], None], count: int = WORKERS) -> None:
@@ -246,18 +246,18 @@ class Workers:
             thread.join(STOP_WAIT_S)
 
     def check(self) -> None:
-        """Raise `Stopped` if the run was aborted; tasks call this as they make progress."""
+        """Raise `Stopped` if the transfer was aborted; tasks call this as they make progress."""
         if self._stop.is_set():
             raise Stopped
 
     def submit(self, label: str, task: Callable[[], None]) -> None:
-        """Queue a task, blocking while the queue is full; raise the error that aborted the run, if any."""
+        """Queue a task, blocking while the queue is full; raise the error that aborted the transfer, if any."""
         if not self._put((label, task)):
             self._raise_fatal()
             raise Stopped
 
     def finish(self) -> None:
-        """Wait for all tasks; raise the error that aborted the run, if any."""
+        """Wait for all tasks; raise the error that aborted the transfer, if any."""
         for _ in self._threads:
             self._put(None)
         for thread in self._threads:
@@ -265,7 +265,7 @@ class Workers:
         self._raise_fatal()
 
     def _put(self, item: tuple[str, Callable[[], None]] | None) -> bool:
-        """Enqueue `item`; return False if the run was aborted first."""
+        """Enqueue `item` for the worker threads; return False if the transfer was aborted first."""
         while not self._stop.is_set():
             try:
                 self._tasks.put(item, timeout=0.2)

@@ -1,4 +1,4 @@
-"""Execute a sync in either direction: the content pass, the hard link pass and the attribute pass, in that order."""
+"""Execute an upload or download of `dfs sync` in three passes: copy content, create hard links, set attributes."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _PUBLIC_DIRECTORY: Final = 0o755
 
 
 class RunOptions(NamedTuple):
-    """The options that affect execution and output, but not the content plan."""
+    """The options of a sync that affect how it runs and what it prints, but not which files it copies or deletes."""
 
     preserve: Preserve = Preserve()
     is_dry: bool = False
@@ -69,7 +69,10 @@ class RunOptions(NamedTuple):
 
 
 class Direction(abc.ABC):
-    """One sync run. Small files are batched as the plan yields them; workers do everything else."""
+    """Base class for one upload or download of `dfs sync`.
+
+    Small files are transferred in batches while the trees are being compared. Worker threads transfer the other files.
+    """
 
     def __init__(self, run: Run, local: Path, remote: str, plan_options: PlanOptions, options: RunOptions) -> None:
         self.run = run
@@ -92,7 +95,7 @@ class Direction(abc.ABC):
         self._refused: list[str] = []  # the first attribute change that the target did not permit
 
     def execute(self) -> None:
-        """Run all passes. Each must be complete before the next starts."""
+        """Copy the content, then create the hard links, then set the attributes. These passes never overlap."""
         self._run_passes(self.copy_content)
         if self._shared:
             self._run_passes(self._copy_shared)
@@ -111,15 +114,15 @@ class Direction(abc.ABC):
 
     @abc.abstractmethod
     def copy_content(self) -> None:
-        """Create, replace and remove entries."""
+        """Create, replace and remove files and directories in the target so that it matches the source."""
 
     @abc.abstractmethod
     def copy_attributes(self) -> None:
-        """Set the attributes that the options preserve."""
+        """Copy the modes, owners, groups and times that the command's options select to the target."""
 
     @abc.abstractmethod
     def send(self, path: str, size: int) -> int:
-        """Transfer one file outside a batch and return its size. Other hard links in the target do not change."""
+        """Copy one file individually and return its size. Other hard links of a replaced file keep the old content."""
 
     @abc.abstractmethod
     def make(self, step: Step) -> None:
@@ -131,7 +134,7 @@ class Direction(abc.ABC):
 
     @abc.abstractmethod
     def hard_link(self, primary: str, step: Step) -> None:
-        """Make the step's path another name of `primary` in the target, replacing an existing file atomically."""
+        """Make `step.path` in the target a hard link to the path `primary`, replacing an existing file atomically."""
 
     @abc.abstractmethod
     def link_count(self, path: str) -> int:
@@ -143,7 +146,7 @@ class Direction(abc.ABC):
 
     @abc.abstractmethod
     def remove(self, path: str, old: Entry, *, is_part: bool) -> None:
-        """Remove an entry from the target, recursively. `is_part`: it is an expired partial file."""
+        """Remove a file or directory tree from the target. `is_part` marks a leftover of an interrupted transfer."""
 
     @abc.abstractmethod
     def set_time(self, step: Step) -> None:
@@ -157,7 +160,7 @@ class Direction(abc.ABC):
         """Make the directory that contains a target entry writable."""
 
     def has_source(self, path: str) -> bool:  # noqa: ARG002 - only a local source can be case-insensitive
-        """Return whether the source resolves a name that its listing lacks, as a case-insensitive disk does."""
+        """Return whether `path` exists in the source although not listed there, as on a case-insensitive disk."""
         return False
 
     def protection(self, path: str, _kind: Type) -> str:
@@ -165,11 +168,11 @@ class Direction(abc.ABC):
         return "it is the source directory, seen through a mount" if path == self.options.nested_source else ""
 
     def remote_path(self, path: str) -> str:
-        """Return the cluster path for a path relative to the root."""
+        """Return the cluster path for a path relative to the synchronized directory."""
         return paths.join(self.remote, path) if path else self.remote
 
     def local_path(self, path: str) -> Path:
-        """Return the local path for a path relative to the root."""
+        """Return the local path for a path relative to the synchronized directory."""
         return self.local / paths.to_local(path)
 
     def _list_remote_directory(self, path: str, may_have_appends: bool) -> Listing:
@@ -184,7 +187,7 @@ class Direction(abc.ABC):
         list_target: Callable[[str], Listing],
         protection: Protection | None,
     ) -> Iterator[Step]:
-        """Execute the plan, except for the small files, which are yielded for batching."""
+        """Compare the trees and apply each change, except small file copies, which are yielded for batching."""
 
         def listed(lister: Callable[[str], Listing], path: str) -> Listing | None:
             try:
@@ -210,7 +213,10 @@ class Direction(abc.ABC):
             yield from self._start(step)
 
     def _start(self, step: Step) -> Generator[Step, None, bool]:
-        """Execute or queue one step, or yield it if it is a small file; return False if its preparation failed."""
+        """Apply or queue the change to one path, or yield it for batching if it copies a small file.
+
+        Return False if removing the old entry or creating the directory failed.
+        """
         self.report(step)
         if step.action in (Action.SKIP, Action.KEEP, Action.CONFLICT):
             return True
@@ -249,7 +255,7 @@ class Direction(abc.ABC):
         self._hard_links.record(path, is_replaced=True)
 
     def report(self, step: Step) -> None:
-        """Print a step if requested. Count skipped entries, and in a dry run the planned changes."""
+        """Print the action for one path if requested. Count skipped entries, and in a dry run the planned changes."""
         tally, is_file = self.run.tally, step.action in (Action.ADD, Action.REPLACE)
         if step.action is Action.SKIP:
             tally.add(skipped=1)
@@ -278,7 +284,7 @@ class Direction(abc.ABC):
             output.line(f"{label:7}  {output.display(path or '.')}{'/' * is_directory}")
 
     def prepare(self, step: Step) -> bool:
-        """Remove the old entry and create a directory, as the step requires; return whether that succeeded."""
+        """Remove the old target entry and create a directory, if `step` needs either; return whether that succeeded."""
         if step.action in (Action.REMOVE, Action.EXPIRE) and not self.plan_options.is_target_local:
             self.run.do(step.path, partial(self._remove_and_count, step))
             return True
@@ -293,7 +299,9 @@ class Direction(abc.ABC):
     def _remove_and_count(self, step: Step) -> None:
         assert step.old is not None, "the step has an entry to remove"
         if step.action is Action.REMOVE and self.has_source(step.path):
-            self.report(Step(Action.KEEP, step.path, reason="the source has this name in a different spelling"))
+            self.report(
+                Step(Action.KEEP, step.path, reason="the source has this name in a different case or Unicode form")
+            )
             return
         self.remove(step.path, step.old, is_part=step.action is Action.EXPIRE)
         self.run.tally.add(removed=step.action is not Action.EXPIRE)
@@ -303,7 +311,7 @@ class Direction(abc.ABC):
         self.run.do(path, partial(self._transfer, path, size))
 
     def compare(self, step: Step) -> None:
-        """Transfer a file of equal size if its content differs; otherwise copy only its mtime."""
+        """Compare a source and a target file of equal size; copy the file if they differ, otherwise only its mtime."""
         if not has_same_content(self.client, self.remote_path(step.path), self.local_path(step.path)):
             self.report(step._replace(action=Action.REPLACE))
             if self.options.is_dry:
@@ -375,7 +383,10 @@ class Direction(abc.ABC):
                 yield partial(self._update, update)
 
     def _copy_shared(self) -> None:
-        """Replace the files whose attributes differ and that have further hard links in the target, as in a backup."""
+        """Copy again the files whose attributes differ and that have extra hard links in the target.
+
+        Changing the attributes in place would also change those other links, such as a backup made with `cp -al`.
+        """
 
         def replace(path: str) -> None:
             self.send(path, 0)
@@ -505,7 +516,10 @@ class Upload(Direction):
             self.client.make_directory(self.remote_path(step.path), parents=True)
 
     def _make_private(self, path: str) -> bool:
-        """Create a private directory with its mode, so that mounts never expose its files; return whether it is one."""
+        """If the source directory has restricted access, create the target with that mode and return True.
+
+        Setting the mode only at the end of the sync would expose its files to other users of a mount until then.
+        """
         if not self.options.preserve.modes:
             return False
         mode = stat.S_IMODE(self.local_path(path).stat().st_mode)
@@ -581,7 +595,10 @@ class Download(Direction):
             return False
 
     def _pages(self, steps: Iterator[Step]) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
-        """Merge the steps with the pages of chunk locations; both are sorted by path."""
+        """Yield each page of chunk locations from the leader, with the small files to download from that page.
+
+        `steps`, the files to download, and the pages are both sorted by path, so they are merged in one pass.
+        """
         step = next(steps, None)
         for page in self.client.locate_many(self.remote):
             items = []
@@ -669,7 +686,10 @@ class Download(Direction):
         self._checked_path(step.path).mkdir(self._initial_mode(step.path), exist_ok=True)
 
     def _initial_mode(self, path: str) -> int:
-        """Return the mode for a new directory: writable until the attribute pass, and private if the source is."""
+        """Return the initial mode of a new directory: writable by its owner, and private if the source is.
+
+        The final mode is set after the directory has been filled.
+        """
         if not self.options.preserve.modes:
             return 0o777
         return stat.S_IMODE(self.client.stat(self.remote_path(path)).mode) | stat.S_IRWXU

@@ -24,7 +24,7 @@ from dfs.sync.patterns import Rules
 
 
 class LocalEntry(NamedTuple):
-    """A file to upload, or an empty directory, which must be created explicitly."""
+    """A local file to upload, or an empty local directory. Other directories are created with their files."""
 
     source: Path
     target: str
