@@ -40,7 +40,7 @@ class MasterAnswer:
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """The result of a leadership transfer from master `old` to master `new`.
+    """The result of a Raft leadership transfer from master `old` to master `new`.
 
     `duration_s` is the time from the request until the new leader served a read.
     """

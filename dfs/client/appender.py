@@ -52,7 +52,7 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _Target:
-    """The current tail: its chunk handle, its access token and the address of the head of its chain."""
+    """The chunk that currently receives appends: its handle, its access token and its first server's address."""
 
     handle: ChunkHandle
     token: bytes
@@ -61,7 +61,7 @@ class _Target:
 
 @dataclass(frozen=True, slots=True)
 class _FailedTail:
-    """A tail that is no longer usable, the servers to exclude from the next one, and the space needed in it."""
+    """An append chunk that is no longer usable, with the servers to avoid and the space needed in its replacement."""
 
     handle: ChunkHandle = _NO_TAIL
     failed: tuple[str, ...] = ()
@@ -128,10 +128,10 @@ class Appender:
         self._thread: threading.Thread | None = None
 
     def _resume(self, deadline: Deadline) -> int:
-        """Return the sequence number of this identity's last record in the file.
+        """Return the sequence number of the last record that an earlier appender with this identity stored.
 
-        The tail is sealed first. That fences the earlier appender: its in-flight requests name the sealed tail and are
-        rejected.
+        The file's tail (its open chunk) is sealed first. That fences the earlier appender: its in-flight requests name
+        the sealed chunk and are rejected.
         """
         before = self._open(_FailedTail(), deadline)
         self._open(_FailedTail(before.handle), deadline)
@@ -139,10 +139,10 @@ class Appender:
 
     @property
     def last_sequence(self) -> int:
-        """The number of records of this identity that are known to be in the file. Sequence numbers start at 1.
+        """The number of records known to be in the file from appenders with this `identity` (appender ID).
 
-        Only one program may use an identity at a time. The masters forget an identity that was closed or has been idle
-        for more than a day; resuming such an identity gives 0.
+        Sequence numbers start at 1. Only one program may use an identity at a time. The masters forget an identity that
+        was closed or has been idle for more than a day; resuming such an identity gives 0.
         """
         self._owner.check()
         with self._changed:
@@ -201,7 +201,7 @@ class Appender:
         self._check()
 
     def close(self) -> None:
-        """Flush, then release the identity, which cannot be resumed afterwards. Idempotent."""
+        """Flush, then release this appender's `identity`, so that no later appender can resume it. Idempotent."""
         if not self._owner.is_here:
             return  # after a fork, the records belong to the parent process
         with self._changed:
@@ -319,7 +319,7 @@ class Appender:
     # --- sending -----------------------------------------------------------------------------------------------
 
     def _send(self, batch: Sequence[_Pending], deadline: Deadline, *, is_closing: bool = False) -> m.AppendRecordsReply:
-        """Append a batch, retrying on a new tail with the same sequence numbers until it is acknowledged."""
+        """Append a batch of records until acknowledged, retrying on a new chunk with the same sequence numbers."""
         sequence = self._acknowledged + 1
         records = tuple(item.data for item in batch)
         lengths, crcs = tuple(item.size for item in batch), tuple(item.crc for item in batch)
@@ -368,7 +368,7 @@ class Appender:
     def _open(
         self, failed_tail: _FailedTail, deadline: Deadline, *, is_retry: bool = False, may_create: bool = True
     ) -> _Target:
-        """Ask the leader for the tail to append to.
+        """Ask the leader for the file's tail, the open chunk to append records to.
 
         `is_retry` means that the records were sent before and may be in the file. `may_create` is false for the closing
         request, which must not recreate a file that was renamed or deleted.
@@ -394,7 +394,9 @@ class Appender:
             raise
         tail, heads = reply.tail, pick(reply.servers, reply.tail.chain[:1])
         if not heads:
-            raise errors.ProtocolError("a master returned a tail without chunk servers; check that its version matches")
+            raise errors.ProtocolError(
+                "a master listed no servers for the chunk open for appends; check that it runs this version of dfs"
+            )
         self._record_size_max = reply.record_size_max
         self._inode = reply.inode
         self._target = _Target(tail.handle, tail.token, heads[0].address)
@@ -410,7 +412,7 @@ class Appender:
 
 
 def finish_appending(pool: ChannelPool | None = None) -> None:
-    """Flush the open appenders that use `pool`, or all of them, before a client closes or the process exits."""
+    """Flush the open appenders that use the connection pool `pool`, or all, before a client closes or at exit."""
     for appender in tuple(_running):
         if pool in (None, appender.pool):
             appender._flush_unclosed()
@@ -451,7 +453,7 @@ class Records:
 
 
 class TailSource:
-    """Reads a file's open tail from the head of its chain."""
+    """Reads a file's tail (the chunk still open for appends) from the first server of its replication chain."""
 
     def __init__(self, pool: ChannelPool, tail: LocatedTail, servers: tuple[ServerInfo, ...], timeout_s: float) -> None:
         self._pool = pool
@@ -459,7 +461,9 @@ class TailSource:
         self._tail = tail
         heads = pick(servers, tail.chain[:1])
         if not heads:
-            raise errors.ProtocolError("a master returned a tail without chunk servers; check that its version matches")
+            raise errors.ProtocolError(
+                "a master listed no servers for the chunk open for appends; check that it runs this version of dfs"
+            )
         self._address = heads[0].address
         self.handle = tail.handle
         self.base = tail.base

@@ -144,7 +144,7 @@ class AttributeCalls(Caller):
         return told(status, path)
 
     def _with_tail_size(self, reply: m.StatReply, path: str) -> FileStatus:
-        """Return the reply's status, with the size of the open tail included if its chunk server is reachable."""
+        """Return the reply's file status. If the file is being appended to, try to query its up-to-date size."""
         if reply.is_open:
             with contextlib.suppress(DfsError):  # the change itself has succeeded
                 return self.stat(path)
@@ -220,7 +220,7 @@ def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) ->
 
 
 def told(status: FileStatus, path: str) -> FileStatus:
-    """Return `status` with the requested path, and with default attributes if the master reported none."""
+    """Return the file `status` with its path set to `path`, and a default mode and times if the master sent none."""
     if status.mode and status.path == path:
         return status
     if status.mode:

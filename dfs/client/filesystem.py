@@ -422,7 +422,7 @@ class DfsClient(NamespaceCalls):
         return self._merged(path, self._upload.store(opened(data), commit, status.replication, progress))
 
     def _merged(self, path: str, status: FileStatus) -> FileStatus:
-        """Compact a file that a write left fragmented, and return its status."""
+        """Merge a file's small extents if a write left it with too many, and return its status."""
         if is_fragmented(status):
             # The write has succeeded, so a compaction error must not make the caller retry it. On a conflict, return
             # the status of this write: a later version would include changes that the caller has not seen.
@@ -556,7 +556,7 @@ class DfsClient(NamespaceCalls):
     def get_many(
         self, pages: Iterable[Any], events: UnpackEvents | None = None, *, overwrite: bool = True
     ) -> dict[str, bytes] | None:
-        """Return a dict of file contents for the paths in `pages`; raise the first error.
+        """Read many files and return their contents by path; `pages` comes from `locate_many`. Raise the first error.
 
         With `events`, download to local files instead. `pages` then holds pairs of a `locate_many` page and the
         `UnpackItem` list to download from it; every item must satisfy `dfs.client.unpacking.is_packable`. Each local
@@ -633,7 +633,7 @@ class DfsClient(NamespaceCalls):
 
     @property
     def inspection(self) -> Inspection:
-        """The health checks of files, replicas and nodes."""
+        """The health checks of files, replicas and nodes, as used by `dfs fsck` and `dfs doctor`."""
         return Inspection(self._masters, self._calls, self._timeout_s, self._pool)
 
 

@@ -23,7 +23,10 @@ class Problem(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A registered replica. `state` is live, dead, corrupt, absent or unasked (verification was not possible)."""
+    """A replica that the masters have registered.
+
+    `state` is live, dead, corrupt, absent, or unasked if the replica could not be verified.
+    """
 
     server: ServerInfo
     state: str
@@ -44,7 +47,7 @@ class ChunkVerdict:
 
     @property
     def good_count(self) -> int:
-        """The number of readable replicas. An inline chunk is stored on all masters and always meets its goal."""
+        """The number of readable replicas. A chunk stored inline on the masters always counts as fully replicated."""
         return self.chunk.goal if self.chunk.is_inline else sum(replica.is_good for replica in self.replicas)
 
     @property
@@ -103,7 +106,10 @@ def _state(handle: ChunkHandle, server: ServerInfo, findings: Mapping[tuple[Chun
 
 @dataclass(slots=True)
 class Totals:
-    """The totals of a survey. A shared chunk is counted once for each page that contains it."""
+    """The file, chunk and problem counts of `dfs fsck`.
+
+    Files are checked in batches (pages). A chunk shared by several files is counted once per page that contains it.
+    """
 
     file_count: int = 0
     directory_count: int = 0
@@ -119,7 +125,7 @@ class Totals:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether every chunk meets its replication goal and no corrupt replica was found."""
+        """Whether every chunk has as many replicas as its replication factor requires, and none was found corrupt."""
         return not any(count for problem, count in self.problems.items() if problem is not Problem.MISPLACED)
 
     @property
@@ -133,7 +139,7 @@ class Totals:
         verdicts: Sequence[ChunkVerdict],
         findings: Mapping[tuple[ChunkHandle, ServerId], Finding],
     ) -> None:
-        """Add a page to the totals; `verdicts` has one entry for each of its chunks."""
+        """Add one batch of checked files to the totals; `verdicts` holds the health of each chunk in `page`."""
         self.directory_count += page.directory_count
         self.chunk_count += len(verdicts)
         for verdict in verdicts:

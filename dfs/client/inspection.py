@@ -77,7 +77,7 @@ class Inspection(Caller):
         `with_tokens` includes the access tokens that `verify` needs. `with_tails` lists a file's open record-append
         tail as its last extent.
 
-        Raise `NotFound` if `path` does not exist. If it is deleted during the survey, the survey ends.
+        Raise `NotFound` if `path` does not exist. If it is deleted during the listing, the listing ends.
         """
         path, after, extents_done = paths.normalise(path), "", 0
 
@@ -97,7 +97,9 @@ class Inspection(Caller):
                 return
 
     def verify(self, path: str, page: m.SurveyFilesReply) -> Findings:
-        """Make the chunk servers verify every live replica in a page from `survey(path, with_tokens=True)`.
+        """Make the chunk servers verify the checksums of every live replica of a batch of files.
+
+        `page` comes from `survey(path, with_tokens=True)`.
 
         Servers work concurrently, each on one replica at a time. An absent replica that the masters stop listing
         shortly afterwards was deleted deliberately and is omitted from the result.

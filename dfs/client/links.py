@@ -1,4 +1,4 @@
-"""Link checks shared by the front ends."""
+"""Checks for symbolic and hard links, shared by the command line and the fsspec interface."""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ class SourceFile:
         self.size = self._before.st_size if length is None else length
 
     def pieces(self, offset: int, length: int) -> Iterator[memoryview]:
-        """Yield a range in pieces, each valid until the next; raise `Conflict` if the file was truncated."""
+        """Yield a byte range in buffers, each valid until the next; raise `Conflict` if the file was truncated."""
         buffer = memoryview(bytearray(min(PIECE_SIZE, length)))
         end = offset + length
         while offset < end:
@@ -130,7 +130,7 @@ class SourceFile:
 
     @property
     def fraction(self) -> float:
-        """The share of the whole file that this source covers."""
+        """The size of the byte range being uploaded, as a fraction of the size of the whole local file."""
         return self.size / max(1, self.size, self._before.st_size)
 
     def holes(self) -> Iterator[range]:
@@ -163,7 +163,9 @@ class SourceFile:
         self._file = None
 
     def _changed(self) -> Conflict:
-        return Conflict(f"{str(self.path)!r} changed while it was read; nothing was stored: retry when it is idle")
+        return Conflict(
+            f"{str(self.path)!r} changed while it was read; nothing was stored: retry when no program is writing to it"
+        )
 
 
 @contextlib.contextmanager
@@ -207,7 +209,7 @@ def open_source(source: Path | BinaryIO) -> Iterator[SourceFile | BinaryIO]:
 
 
 class StreamChunk:
-    """One chunk of a stream, buffered in pieces of `PIECE_SIZE` so that it can be resent.
+    """One chunk of data read from a stream, held in buffers of `PIECE_SIZE` bytes so that it can be resent.
 
     The buffer grows as data arrives, so a short stream does not allocate a whole chunk.
     """
@@ -234,7 +236,7 @@ class StreamChunk:
         return self.length > 0
 
     def pieces(self) -> Iterator[memoryview]:
-        """Yield the buffered pieces; may be called repeatedly."""
+        """Yield the buffers that hold the chunk's data; may be called repeatedly."""
         return (memoryview(piece) for piece in self._pieces if piece)
 
 
@@ -451,7 +453,7 @@ def own_descriptor(target: Path) -> int | None:
 
 
 def open_special(target: Path, buffering: int = -1) -> BinaryIO:
-    """Open a target for which `is_special` holds. An open stream is continued, not truncated."""
+    """Open a device, FIFO or inherited descriptor (see `is_special`) for writing, without truncating it."""
     try:
         if (fd := own_descriptor(target)) is not None:  # reopening would lose the offset, and fails for a socket
             return open(target, "wb", buffering, opener=lambda *_: os.dup(fd))

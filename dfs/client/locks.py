@@ -36,7 +36,7 @@ log = get_logger(__name__)
 
 
 class LockHolder(Caller):
-    """The locks of one client. Thread-safe. The first lock registers the holder with the masters."""
+    """The advisory file locks of one client. Thread-safe. The first lock registers the client with the masters."""
 
     def __init__(self, masters: Masters, calls: Calls, timeout_s: float) -> None:
         super().__init__(masters, calls, timeout_s)
@@ -57,7 +57,7 @@ class LockHolder(Caller):
         return self._needs_fetch or (inode, is_flock, owner) in self._held
 
     def resume(self, holder: bytes) -> None:
-        """Take over the locks of a dead process whose `id` was `holder`. The list of locks is fetched later."""
+        """Take over the file locks of a dead process with the ID `holder`. The list of locks is fetched later."""
         with self._lock:
             self.id, self._needs_fetch = holder, True
             self._start_renewer()
@@ -73,7 +73,7 @@ class LockHolder(Caller):
                 self._is_registered, self._needs_fetch = bool(locks), False
 
     def _start_renewer(self) -> None:
-        """Start the renewal thread unless it is running. The caller holds `_lock`."""
+        """Start the thread that renews the locks' lease, unless it is running. The caller holds `_lock`."""
         if self._renewer is None:
             renewer = threading.Thread(target=self._renew, name="dfs-locks", daemon=True)
             renewer.start()  # may fail at the thread limit, so assign afterwards
@@ -141,7 +141,7 @@ class LockHolder(Caller):
             self.owe(lock)
 
     def owe(self, lock: FileLock) -> None:
-        """Queue an unlock for the renewal thread to send."""
+        """Queue an unlock request for the background thread that renews the lease to send."""
         with self._lock:
             self._deferred_unlocks.append(lock)
             self._start_renewer()
@@ -166,7 +166,7 @@ class LockHolder(Caller):
                 raise
 
     def _send_deferred_unlock(self) -> None:
-        """Send one deferred unlock."""
+        """Send one queued unlock request to the masters."""
         with self._unlock_mutex:
             with self._lock:
                 if not self._deferred_unlocks:
@@ -190,7 +190,7 @@ class LockHolder(Caller):
         self._change(lambda call: m.KeepLocks(call, holder, is_last), m.Done)
 
     def _lose(self, holder: bytes, error: DfsError) -> None:
-        """Start over with a new holder ID after the masters expired this client's lease."""
+        """Forget all locks and generate a new lock holder ID, after the masters expired this client's lease."""
         with self._lock:
             if self.id != holder:
                 return

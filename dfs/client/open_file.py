@@ -53,7 +53,10 @@ class DfsFile(io.RawIOBase):
         relocate: Relocate,
         parallel: int,
     ) -> None:
-        """Wrap a located file. The first `sealed_size` bytes are in extents; `stream` reads the open tail."""
+        """Wrap a file whose chunk locations are known.
+
+        The first `sealed_size` bytes are in sealed chunks. `stream` reads the rest, from the chunk open for appends.
+        """
         super().__init__()
         self.status = status
         self.name = status.path
@@ -129,7 +132,7 @@ class DfsFile(io.RawIOBase):
             pass
 
     def _fill_one(self, start: int, view: memoryview) -> bool:
-        """Read a range on the fast path; return False if it is empty, too long, or not within one extent."""
+        """Read a byte range with a single request; return False if it is empty, too long, or spans several extents."""
         if not 0 < len(view) <= RANGE_SIZE_MAX or start + len(view) > self._sealed_size:
             return False
         located = self._last
@@ -144,7 +147,10 @@ class DfsFile(io.RawIOBase):
         return True
 
     def _split_range(self, start: int, view: memoryview, chunks: dict[int, tuple[Located, list[Slice]]]) -> None:
-        """Split a range by extent and add the parts to `chunks`; read long ranges and the open tail immediately."""
+        """Split a file range at extent boundaries and add the parts to `chunks`, for the caller to read in batches.
+
+        A range that is long, or that reaches into the chunk still open for appends, is read immediately instead.
+        """
         end = start + len(view)
         if len(view) > RANGE_SIZE_MAX or end > self._sealed_size:
             with closing(self._read_ahead(start, end)) as ahead:
@@ -267,7 +273,7 @@ class DfsFile(io.RawIOBase):
 
 
 def inline_bytes(file: DfsFile) -> memoryview | None:
-    """Return the content of an inline file, which the master sent with its status; None for other files."""
+    """Return the content of a small file that is stored on the masters and came with its status; else None."""
     located = file._table.find(0) if 0 < file.size == file._sealed_size else None
     if located is None or not located.extent.content or located.extent.length != file.size:
         return None
@@ -317,9 +323,11 @@ class ExtentTable:
         return page
 
     def _cache_page(self, number: int, reply: LocateReply) -> Sequence[Located]:
-        """Add a page to the cache. The caller holds the lock."""
+        """Add a page of the file's extent list to the cache. The caller holds the lock."""
         if reply.first_offset != self._offsets[number] or (number and not reply.extents):
-            raise ProtocolError("a master returned the wrong page of extents; check that its version matches")
+            raise ProtocolError(
+                "a master returned the wrong part of the file's extent list; check that it runs this version of dfs"
+            )
         index, offset, page = self._firsts[number], reply.first_offset, []
         for extent in reply.extents:
             page.append(Located(index, offset, extent, pick(reply.servers, extent.replicas)))

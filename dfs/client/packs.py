@@ -1,8 +1,8 @@
 """Upload many small files by packing them into shared chunks and committing them in batches.
 
-The calling thread reads files into a pack. A worker thread stores each full pack as one chunk and commits its files in
-one request. Each file appears atomically and fails independently. Files are packed in input order, because neighboring
-files tend to be read and deleted together.
+The calling thread reads files into a pack, a buffer that becomes one shared chunk. A worker thread stores each full
+pack as one chunk and commits its files in one request. Each file appears atomically and fails independently. Files are
+packed in input order, because neighboring files tend to be read and deleted together.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Failures(list[DfsError]):
 
 
 class _PackFull(Exception):
-    """The file does not fit into the current pack."""
+    """Raised when a file does not fit into the shared chunk that is being filled."""
 
 
 @dataclass(slots=True)
@@ -80,7 +80,7 @@ class _Pack:
 
 @dataclass(slots=True, kw_only=True)
 class Packer:
-    """The state of one `put_many` call."""
+    """The state of one `put_many` call, which uploads many small files in shared chunks."""
 
     upload: Upload
     events: PackEvents
@@ -91,7 +91,7 @@ class Packer:
     cancellation: Cancellation = field(default_factory=Cancellation)
 
     def run(self, items: Iterable[PackItem]) -> None:
-        """Store all items and report each to `events`; raise the error that aborted the run, if any."""
+        """Upload all files and report each to `events`; raise the error that aborted the upload, if any."""
         stored = in_order(
             self._store, self._packs(items), self.cancellation, workers=CONCURRENT_PACKS, window=CONCURRENT_PACKS
         )
@@ -99,7 +99,7 @@ class Packer:
             pass
 
     def _packs(self, items: Iterable[PackItem]) -> Iterator[_Pack]:
-        """Read the items on the calling thread and yield each pack when it is full."""
+        """Read the small files on the calling thread, and yield each pack (a shared chunk's data) when it is full."""
         pack = _Pack()
         for item in items:
             if len(pack.files) == m.PACKED_FILES_MAX:
@@ -127,11 +127,17 @@ class Packer:
             yield pack
 
     def _add(self, item: PackItem, path: str, pack: _Pack) -> PackedFile | None:
-        """Add a file to the pack; return None if it cannot be packed. Raise `_PackFull` if it does not fit."""
+        """Add a file to the shared chunk being filled; return None if it must be uploaded individually.
+
+        Raise `_PackFull` if the file does not fit.
+        """
         return _copy(item.content, path, pack) if isinstance(item, HeldItem) else self._read(item.source, path, pack)
 
     def _read(self, source: Path, path: str, pack: _Pack) -> PackedFile | None:
-        """Read a file into the pack; return None if it is too large, not regular, or falsely reports size 0."""
+        """Read a local file into the shared chunk's buffer.
+
+        Return None if the file is too large, is not a regular file, or falsely reports size 0.
+        """
         fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block on a FIFO
         try:
             before = os.fstat(fd)
@@ -146,7 +152,9 @@ class Packer:
         finally:
             os.close(fd)
         if got != size or (after.st_size, after.st_mtime_ns) != (size, before.st_mtime_ns):
-            raise Conflict(f"{str(source)!r} changed while it was read; it was not stored: retry when it is idle")
+            raise Conflict(
+                f"{str(source)!r} changed while it was read; it was not stored: retry when no program is writing to it"
+            )
         extents = (NewExtent(0, pack.used, size),) if size else ()
         pack.used += size
         mtime_ms = kept_time_us(before.st_mtime_ns) // 1000 if self.keeps_time else 0
@@ -170,7 +178,7 @@ class Packer:
 
 
 def _copy(content: Buffer, path: str, pack: _Pack) -> PackedFile | None:
-    """Copy bytes into the pack; return None if they exceed `PACKED_FILE_SIZE_MAX`."""
+    """Copy in-memory content into the shared chunk's buffer; return None if it exceeds `PACKED_FILE_SIZE_MAX`."""
     size = memoryview(content).nbytes
     if size > PACKED_FILE_SIZE_MAX:
         return None

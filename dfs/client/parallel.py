@@ -22,7 +22,7 @@ R = TypeVar("R")
 
 
 class CancelledTransfer(Exception):
-    """Stops a worker after another part failed or the caller abandoned the transfer. Internal to dfs.client."""
+    """Raised in a worker thread when another one failed or the transfer was abandoned. Internal to dfs.client."""
 
 
 class Cancellation:
@@ -87,7 +87,10 @@ class Meter:
         self.advance(-self._total)
 
     def part(self) -> Callable[[int], None]:
-        """Return a callback that takes the position within one part and counts only bytes beyond its maximum."""
+        """Return a progress callback for one part of the transfer, such as a chunk.
+
+        The callback takes the number of bytes done in that part. Bytes that a retry repeats are not counted again.
+        """
         reached = 0
 
         def at(position: int) -> None:

@@ -70,7 +70,10 @@ class ReadPlan:
         )
 
     def wanted(self, position: int, size: int) -> tuple[int, int, int]:
-        """Return (skip, length, file offset) of the requested part of `size` bytes at `position`; length may be 0."""
+        """Return which of the `size` bytes read at chunk offset `position` the caller actually requested.
+
+        The result is (bytes to skip, length, file offset); the length may be 0.
+        """
         start = max(position, self.chunk_offset)
         end = min(position + size, self.chunk_offset + self.length)
         return start - position, max(0, end - start), self.file_offset + start - self.chunk_offset
@@ -82,7 +85,7 @@ Relocate = Callable[[ReadPlan, Deadline], tuple[LocatedExtent, tuple[ServerInfo,
 
 @dataclass(slots=True)
 class Located:
-    """An extent with its file offset and replicas. `extent` and `replicas` are updated on relocation."""
+    """An extent with its file offset and replica locations. `extent` and `replicas` are updated by a new lookup."""
 
     index: int
     offset: int
@@ -92,12 +95,12 @@ class Located:
     first_until_s: float = 0.0
 
     def plan(self, start: int, length: int) -> ReadPlan:
-        """Return the plan for exactly this chunk range, without block alignment."""
+        """Return a `ReadPlan` for exactly `length` bytes at chunk offset `start`, not aligned to checksum blocks."""
         place = self.offset + start - self.extent.chunk_offset
         return ReadPlan(self.index, self.extent, place, start, length, start, length, self.replicas)
 
     def caching(self, relocate: Relocate) -> Relocate:
-        """Wrap `relocate` so that the new locations are also cached here for later reads."""
+        """Wrap `relocate`, which looks up a chunk's replicas again, so that this object caches the result."""
 
         def relocated(plan: ReadPlan, deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
             self.extent, self.replicas = relocate(plan, deadline)
@@ -164,7 +167,7 @@ def attempt_timeout_s(first_s: float, timeouts: int) -> float:
 
 
 class MasterRound:
-    """The order of one round of attempts: each master at most once, the presumed leader first.
+    """The order in which a client tries the masters in one retry round: each at most once, the presumed leader first.
 
     Unresponsive masters are skipped unless all are unresponsive. A leader hint moves a master to the front unless it
     was already tried in this round, so redirect loops terminate.
@@ -197,7 +200,7 @@ class MasterRound:
 
 
 def patience_s(usual_s: float, timeout_s: float) -> float:
-    """Return the timeout for one chunk server: at most half the caller's timeout, leaving time to try another."""
+    """Return the timeout for one chunk server: at most half the caller's timeout, so that another can be tried."""
     return min(usual_s, timeout_s / 2)
 
 
@@ -234,7 +237,7 @@ class ServerHealth:
         return {key for key, until in self._bad_until_s.copy().items() if until > now_s}
 
     def has_recent_failures(self, now_s: float) -> bool:
-        """Return whether any server recently failed or was slow, in which case a cached `order` may be stale."""
+        """Return whether any server recently failed or was slow, so that a cached replica order may be out of date."""
         if not (self._bad_until_s or self._slow_until_s):
             return False
         expiries = [*self._bad_until_s.copy().values(), *self._slow_until_s.copy().values()]

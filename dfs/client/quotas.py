@@ -23,7 +23,7 @@ class Quotas(Caller):
             if limit is not None and limit < 1:
                 raise InvalidArgument(f"a quota of {limit} would allow nothing; clear it, or set at least 1")
         if names is None and stored_size is None:
-            raise InvalidArgument("a quota needs a limit of names, of stored bytes, or both")
+            raise InvalidArgument("a quota needs a limit on the number of entries, on the stored bytes, or both")
         return self._set(path, -1 if names is None else names, -1 if stored_size is None else stored_size)
 
     def clear(self, path: str, *, names: bool = True, stored_size: bool = True) -> QuotaStatus:

@@ -38,7 +38,10 @@ KEPT_HOLE_SIZE_MIN: Final = 2 * MERGE_AT_SIZE  # merging fills smaller holes; la
 
 @dataclass(slots=True)
 class Usage:
-    """A tree's use of a chunk: `live` of its `length` bytes. `is_pinned` means that an unmovable file uses it."""
+    """How much of a shared chunk the files in a directory tree still use: `live` of its `length` bytes.
+
+    `is_pinned` means that one of these files cannot be moved to another chunk.
+    """
 
     length: int
     live: int = 0
@@ -65,7 +68,7 @@ class _Pack:
 
 
 def plan_repack(usage: Mapping[ChunkHandle, Usage]) -> set[ChunkHandle]:
-    """Return the chunks to repack: those that are less than half live and used only by movable files.
+    """Return the shared chunks worth rewriting: less than half in use, and only by files that can be moved.
 
     Copies of a file are counted separately, so usage may be overestimated but never underestimated.
     """
@@ -77,7 +80,7 @@ def plan_repack(usage: Mapping[ChunkHandle, Usage]) -> set[ChunkHandle]:
 
 
 def _one_name_per_file(pages: Iterable[m.LocateManyReply]) -> Iterator[m.LocateManyReply]:
-    """Drop all but the first hard link of each file, because moving one name moves them all."""
+    """Drop all but the first hard link of each file, because rewriting a file's data applies to all its links."""
     seen: set[int] = set()
     for page in pages:
         files = []
@@ -91,7 +94,7 @@ def _one_name_per_file(pages: Iterable[m.LocateManyReply]) -> Iterator[m.LocateM
 
 
 def count_usage(pages: Iterable[m.LocateManyReply]) -> dict[ChunkHandle, Usage]:
-    """Total the live bytes of each chunk over all pages."""
+    """Sum, for each chunk, the bytes that the files listed in `pages` use."""
     usage: dict[ChunkHandle, Usage] = {}
     for page in _one_name_per_file(pages):
         known = [usage.setdefault(chunk.handle, Usage(chunk.length)) for chunk in page.chunks]
@@ -104,7 +107,7 @@ def count_usage(pages: Iterable[m.LocateManyReply]) -> dict[ChunkHandle, Usage]:
 
 
 class Repacking:
-    """The state of one `repack` call."""
+    """The state of one `repack` call, which moves small files out of mostly unused shared chunks."""
 
     def __init__(self, reader: ReplicaReader, upload: Upload) -> None:
         self._reader = reader
@@ -114,7 +117,7 @@ class Repacking:
         self._file_count = self._size = self._conflict_count = 0
 
     def run(self, root: str, pages: Callable[[], Iterator[m.LocateManyReply]]) -> RepackReport:
-        """Repack the tree at `root`. Each call of `pages` starts a new walk of it."""
+        """Repack the small files under `root`. Each call of `pages` lists that tree with its chunk locations again."""
         wanted = plan_repack(count_usage(pages()))
         if wanted:
             for page in _one_name_per_file(pages()):
@@ -174,7 +177,9 @@ def is_fragmented(status: FileStatus) -> bool:
 
 
 def plan_merges(lengths: Iterable[int], chunk_size: int, kept: Container[int] = ()) -> list[Merge]:
-    """Group adjacent extents of at most half a chunk into runs of at most one chunk, except for the indexes in `kept`.
+    """Return the groups of adjacent small extents to rewrite, each as one chunk.
+
+    An extent is small if it is at most half a chunk. Extents whose index is in `kept` are left unchanged.
 
     Larger extents are never rewritten, so each byte of a file with n extents moves O(log n) times in total.
     """

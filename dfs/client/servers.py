@@ -60,7 +60,7 @@ class ServerAdmin(Caller):
         return self._ask(m.BalanceServers(action, threshold), m.BalanceServersReply)
 
     def end_tail(self, path: str, *, gives_up: bool = False, is_forced: bool = False) -> m.EndTailReply:
-        """Seal a file's open record-append tail, or with `gives_up` discard the tail's records.
+        """Seal the chunk of a file that is open for record append, or with `gives_up` discard that chunk's records.
 
         Unless `is_forced`, discarding raises `Conflict` while a server may still have the records.
         """

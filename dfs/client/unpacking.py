@@ -1,8 +1,8 @@
 """Download many small files to local files, coalescing the reads from shared chunks.
 
-Files of one page that are close together in a chunk form a run, which is read with one request. Gaps are read and
-discarded when that is cheaper than another request. If a run fails for any reason, its files are left to an ordinary
-`get`, which locates them again.
+Files from one `locate_many` page that are close together in a chunk are read with one request. Gaps are read and
+discarded when that is cheaper than another request. If such a request fails for any reason, its files are left to an
+ordinary `get`, which locates them again.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class UnresponsiveServers:
 
 
 def holders_of(page: LocateManyReply) -> list[frozenset[ServerId]]:
-    """Return the servers that store each chunk of a page."""
+    """Return the chunk servers that store each chunk listed in a `locate_many` reply."""
     return [frozenset(server.server_id for server in pick(page.servers, chunk.replicas)) for chunk in page.chunks]
 
 
@@ -127,7 +127,7 @@ def plan_runs(items: Iterable[UnpackItem], lengths: list[int]) -> Iterator[Run]:
 
 @dataclass(slots=True)
 class Unpacker:
-    """Downloads the packable files of a sequence of pages. One instance serves one call."""
+    """Downloads small files in batches, given their chunk locations. One instance serves one `get_many` call."""
 
     reader: ReplicaReader
     events: UnpackEvents
@@ -136,7 +136,7 @@ class Unpacker:
     unresponsive: UnresponsiveServers = field(default_factory=UnresponsiveServers)
 
     def run(self, pages: Iterable[tuple[LocateManyReply, list[UnpackItem]]]) -> None:
-        """Download all items and report each to `events`; raise the error that aborted the run, if any."""
+        """Download all files and report each to `events`; raise the error that aborted the download, if any."""
         done = in_order(
             lambda work: work(),
             self._works(pages),

@@ -196,7 +196,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         return not self._is_finished or self._error is not None
 
     def stored(self) -> tuple[NewChunk, ...]:
-        """Return the uploaded chunks of a closed, uncommitted file. Data that was not uploaded is in `head`."""
+        """Return the uploaded chunks of a closed, uncommitted file. A small file has none; its data is in `head`."""
         if not self.closed:
             raise InvalidArgument(f"{self.name!r} is still open; close it before it is committed")
         if self._error is not None:
@@ -292,11 +292,11 @@ def _new_pieces() -> list[memoryview]:
 
 
 class _Pause(Exception):
-    """The program writes too slowly for the chunk to be streamed. Internal to this module."""
+    """Raised when the program writes too slowly for a chunk to be streamed to the servers. Internal to this module."""
 
 
 class _GrowingChunk:
-    """A `ChunkSource` that is sent while the program is still writing it. `changed` guards its state."""
+    """The data of a chunk that is sent while the program is still writing it. The condition `changed` guards it."""
 
     def __init__(self, offset: int, changed: threading.Condition, cancellation: Cancellation) -> None:
         self.offset = offset  # in the file
@@ -310,7 +310,7 @@ class _GrowingChunk:
         self._cancellation = cancellation
 
     def pieces(self) -> Iterator[memoryview]:
-        """Yield the pieces as they fill; may be called repeatedly. Raise `_Pause` if the program stops writing."""
+        """Yield the chunk's buffers as they fill; raise `_Pause` if the program stops writing. May be called again."""
         sent = 0
         while True:
             with self._changed:
@@ -378,7 +378,7 @@ class _StreamingUpload:
         return tuple(chunk.stored for chunk in self._chunks if chunk.stored is not None)
 
     def keep(self) -> None:
-        """Send keepalives for the stored chunks until the deferred commit."""
+        """Send keepalives, so that the masters do not expire the stored chunks before a deferred commit."""
         self._allocator.keep(0, waits=True)
 
     def leave(self, *, is_abandoned: bool) -> None:
@@ -408,7 +408,7 @@ class _StreamingUpload:
         return piece[: self._chunk_size - chunk.length]
 
     def _grow(self, size: int) -> None:
-        """Add `size` bytes to the last chunk. When a piece is full, wake the chunk's sender or start one."""
+        """Add `size` bytes to the last chunk. When a buffer is full, wake or start the thread that sends the chunk."""
         chunk = self._chunks[-1]
         if self._room:
             chunk.length += size  # no lock: the sender waits until the piece is full
@@ -426,7 +426,7 @@ class _StreamingUpload:
             self._threads.append(begin(thread))
 
     def _check(self) -> None:
-        """Raise a sender's error, or `ValueError` if another thread discarded the file, leaving chunks missing."""
+        """Raise the error of a sender thread, or `ValueError` if another thread has discarded the file."""
         if self._error is not None:
             raise self._error
         if self._cancellation.is_cancelled:

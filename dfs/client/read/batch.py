@@ -40,7 +40,7 @@ log = get_logger(__name__)
 
 
 def located_pages(locate: Locate, paths: Iterable[str]) -> Iterator[tuple[list[str], LocateManyReply]]:
-    """Yield batches of paths, each with a page that locates those that exist."""
+    """Yield the paths in batches, each with the leader's reply that gives the chunk locations of those that exist."""
     for batch in _batches(paths):
         left = batch
         while left:
@@ -121,7 +121,10 @@ class ManyReader:
 
 
 def _holders(page: LocateManyReply) -> dict[str, frozenset[ServerId]]:
-    """Return the servers of each single-extent file. For other files, a timeout cannot be attributed to servers."""
+    """Return, by path, the chunk servers of each file that has one extent.
+
+    Files with several extents are omitted, because a read timeout would not show which of their servers failed.
+    """
     holders = holders_of(page)
     return {file.path: holders[file.extents[0].chunk] for file in page.files if len(file.extents) == 1}
 
@@ -163,7 +166,7 @@ def _slices(paths: Sequence[str], located: dict[str, LocatedFile]) -> Iterator[l
 
 @dataclass(frozen=True, slots=True)
 class ManyFetcher:
-    """Downloads files to the paths in `local`. Files that are not packable are downloaded sequentially with `get`."""
+    """Downloads many files to the paths in `local`: small files in batches, the others one at a time with `get`."""
 
     reader: ReplicaReader
     locate: Locate

@@ -96,7 +96,7 @@ class ReplicaReader:
         self.ahead: WeakSet[object] = WeakSet()  # active `ReadAhead` objects, which share a memory budget
 
     def read(self, reading: ChunkRead, *, relocate: Relocate, path: str) -> None:
-        """Complete `reading` from any replica, verifying checksums.
+        """Complete the chunk read `reading` from any replica, verifying checksums.
 
         If all replicas fail, fetch current locations and tokens with `relocate` and retry, until there has been no
         progress for the timeout.
@@ -136,7 +136,7 @@ class ReplicaReader:
                 raise _unreadable(reading, path) from None
 
     def stall_s(self, rounds: int = 0) -> float:
-        """Return the stall timeout for one replica after `rounds` rounds in which all replicas failed."""
+        """Return how long a replica may send nothing before it is abandoned, after all have failed `rounds` times."""
         return patience_s(READ_STALL_S * min(2**rounds, READ_STALL_GROWTH_MAX), self._timeout_s)
 
     def read_range(self, located: Located, offset: int, view: memoryview, *, relocate: Relocate, path: str) -> None:
@@ -184,10 +184,10 @@ class ReplicaReader:
         self.read(reading, relocate=located.caching(relocate), path=path)
 
     def ask(self, located: Located, start: int, length: int) -> Asked | None:
-        """Request blocks from an extent's preferred replica; the caller receives the reply.
+        """Send a read request to an extent's preferred replica, without waiting for the reply.
 
-        Return None if the caller should use `read`: the data is inline, a hole or in the local page cache, or the
-        request could not be sent.
+        Return None if the caller should use `read`: the data is stored on the masters, is a hole or is in the local
+        page cache, or the request could not be sent.
         """
         self._owner.check()
         extent, now_s = located.extent, time.monotonic()
@@ -209,7 +209,7 @@ class ReplicaReader:
         return Asked(server, channel, now_s)
 
     def answered(self, asked: Asked) -> None:
-        """Return the channel of a completed request to the pool and count the read."""
+        """Return the connection of a completed request to the pool, and count one remote read."""
         self._pool.give(asked.server.address, asked.channel, bulk=True)
         self.count(remote=1)
 
@@ -279,13 +279,13 @@ class ReplicaReader:
         return is_retryable
 
     def _order(self, servers: Sequence[ServerInfo], now_s: float, turn: int) -> list[ServerInfo]:
-        """Return `servers` in order of preference; `turn` spreads the load."""
+        """Return `servers` in order of preference for a read; `turn` rotates equally good ones to spread the load."""
         if now_s >= self._distances_until_s:
             self._distances, self._distances_until_s = {}, now_s + OWN_ADDRESS_AGE_S
         return self._health.order(servers, now_s, turn, self._distance)
 
     def _distance(self, server: ServerInfo) -> int:
-        """Return 0 for this machine, 1 for this rack, 2 for the rest."""
+        """Return the network distance to a server: 0 on this machine, 1 in the client's rack, 2 otherwise."""
         distance = self._distances.get(server.address)
         if distance is None:
             is_near = bool(self._rack) and server.rack == self._rack
@@ -343,7 +343,7 @@ class ReplicaReader:
             ) from None
 
     def _hedge_target(self, asked: Asked, alternatives: Sequence[ServerInfo], reading: ChunkRead) -> ServerInfo | None:
-        """Wait up to the hedge delay; if the reply is late and the budget allows, return a replica to hedge to."""
+        """Wait briefly for a reply; if it is late, return a second replica for a hedged read, if the budget allows."""
         if self._hedging is None:
             return None
         size = reading.left
@@ -436,7 +436,7 @@ def _unreadable(reading: ChunkRead, path: str) -> DfsError:
 
 
 class _Latencies:
-    """Recent latencies of one size class, and the hedge delay derived from them."""
+    """The recent latencies of reads of similar size, and the resulting delay before a hedged read is sent."""
 
     def __init__(self) -> None:
         self.recent: deque[float] = deque(maxlen=SAMPLES_MAX)

@@ -55,7 +55,7 @@ class FileChecksum:
 
 
 class _Version:
-    """One version of a file: its pages of extents, and the part of its tail that was committed at open.
+    """One version of a file being read: its extents, and the appended records that were committed when it was opened.
 
     Lookups raise `Conflict` once the file has been replaced or modified. Appends do not cause a conflict.
     """
@@ -63,7 +63,10 @@ class _Version:
     def __init__(
         self, masters: Masters, pool: ChannelPool, path: str, timeout_s: float, *, stale_ms: int = 0, version: int = 0
     ) -> None:
-        """Locate the file. A nonzero `version` must still be a prefix of the file."""
+        """Look up the file's chunk locations.
+
+        If `version` is nonzero, the file must not have changed since that version, except by appends.
+        """
         self._masters = masters
         self._pool = pool
         self._timeout_s = timeout_s
@@ -90,7 +93,7 @@ class _Version:
             raise errors.IsADirectory(f"{path!r} is a directory; only files have content")
 
     def seal_tail(self, error: DfsError, deadline: Deadline) -> None:
-        """Ask the leader to seal a tail that could not be read; raise `error` if a retry cannot help."""
+        """Ask the leader to seal the file's unreadable open chunk; raise `error` if a retry cannot help."""
         if self.tail is None or (error.retry is errors.Retry.NEVER or deadline.has_passed):
             raise error
         self._stale_ms = 0
@@ -98,12 +101,12 @@ class _Version:
             self._masters.call(m.CloseTail(self.path, self.tail.handle), m.Done, deadline)
 
     def again(self, error: DfsError) -> _Version:
-        """Seal an unreadable tail and locate the file again, so that the tail's data is in extents."""
+        """Seal the file's unreadable open chunk and look up the file again, so that any replica can serve that data."""
         self.seal_tail(error, Deadline.after(self._timeout_s))
         return _Version(self._masters, self._pool, self.path, self._timeout_s, version=self.status.version)
 
     def pages(self) -> Iterator[tuple[int, m.LocateReply]]:
-        """Yield (number of the page's first extent, page) without caching the pages."""
+        """Yield the file's extent list in pages, as (index of the first extent, page), without caching them."""
         index, page = 0, self.first
         while True:
             yield index, page
@@ -111,7 +114,7 @@ class _Version:
                 return
             if not page.extents:
                 raise errors.ProtocolError(
-                    "a master returned an empty page of extents before the last page; check that its version matches"
+                    "a master returned an incomplete extent list for the file; check that it runs this version of dfs"
                 )
             index += len(page.extents)
             page = self.page(index)
@@ -132,7 +135,7 @@ class _Version:
                 return
 
     def relocate(self, plan: ReadPlan, deadline: Deadline) -> tuple[LocatedExtent, tuple[ServerInfo, ...]]:
-        """Return a chunk's current replicas and a new token from the leader, which alone tracks live servers."""
+        """Return a chunk's current replicas and a new access token. Only the leader knows which servers are alive."""
         self._stale_ms = 0
         page = self.page(plan.extent_index, deadline)
         if not page.extents or page.extents[0].handle != plan.extent.handle:
@@ -264,7 +267,7 @@ class Download:
         return _Version(self._masters, self._pool, path, self._timeout_s, stale_ms=self._stale_ms)
 
     def status(self, path: str) -> FileStatus:
-        """Return a file's status, including the committed records of its open tail."""
+        """Return a file's status; the size includes the committed records in the chunk still open for appends."""
         return self._open(path).status
 
     def follow(self, path: str, offset: int, pause_s: float) -> Iterator[bytes]:
@@ -283,7 +286,7 @@ class Download:
             version = _Version(self._masters, self._pool, path, self._timeout_s, version=version.status.version)
 
     def _new_records(self, version: _Version, offset: int, pause_s: float) -> Iterator[bytes]:
-        """Yield records as they are committed to the tail, until it is sealed or stays idle."""
+        """Yield records as they are committed to the file's open chunk, until that chunk is sealed or stays idle."""
         if version.tail is None:
             time.sleep(pause_s)
             return
@@ -300,7 +303,7 @@ class Download:
                 yield bytes(record)
 
     def _tail_bytes(self, version: _Version, wanted: range) -> bytes:
-        """Return a range of the tail, reading from extents if the tail has been sealed since."""
+        """Return a byte range from the chunk that was open for appends, even if that chunk has since been sealed."""
         pieces: list[bytes] = []
         position, end = wanted.start, wanted.stop
         while position < end:
@@ -309,7 +312,7 @@ class Download:
                 piece = version.tail.read(position, end - position).between(position, end)
                 if not piece:
                     raise errors.StaleReplica(
-                        f"the tail of {version.path!r} ends before byte {end}, which was committed"
+                        f"the appended data of {version.path!r} ends before byte {end}, which was already committed"
                     )
             except DfsError as error:
                 pieces += map(bytes, self.stream(version.again(error), position, end))
@@ -348,7 +351,7 @@ class Download:
         _check_complete(version, done, end - start)
 
     def stream(self, version: _Version, start: int, end: int) -> Iterator[memoryview]:
-        """Yield the range in order, in buffers that the caller may keep, from the local page cache or by readahead."""
+        """Yield a file range in order, from the local page cache or with readahead. The caller may keep the buffers."""
         done = 0
         try:
             if (small := self._small_chunk(version)) is not None and start < end:
@@ -394,7 +397,10 @@ class Download:
             yield from in_order(part, ahead, cancellation, workers=self._parallel, window=STREAM_WINDOW)
 
     def _from_page_cache(self, tasks: Iterator[Task], memory: BufferPool) -> Generator[memoryview, None, Task | None]:
-        """Yield inline and locally cached data; return the first read that needs the network, or None at the end."""
+        """Yield file data as long as it came from the masters or is in the page cache of a local replica.
+
+        Return the first read in `tasks` that needs the network, or None if there is none.
+        """
         for task in tasks:
             if not isinstance(task, range) and task.extent.content:
                 wanted = inline_content(task.extent)[task.chunk_offset : task.chunk_offset + task.length]

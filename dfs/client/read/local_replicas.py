@@ -130,10 +130,10 @@ class LocalReplica:
 def pieces_in_memory(
     plan: ReadPlan, replica: LocalReplica, buffers: BufferPool
 ) -> Generator[memoryview, None, ReadPlan | None]:
-    """Yield a plan's verified bytes; return the remaining plan at the first cache miss or bad block, else None.
+    """Yield the verified bytes of the chunk read `plan` from a local replica that is in the page cache.
 
-    There is no latency for readahead to hide, and a piece read just before use is still in the CPU cache, so a few
-    small `buffers` are reused.
+    At the first cache miss or corrupt block, return the rest of the read; otherwise return None. There is no latency
+    for readahead to hide, and data read just before use is still in the CPU cache, so a few small `buffers` are reused.
     """
     position = plan.block_offset
     while position < plan.block_end:
@@ -199,11 +199,14 @@ class LocalReplicas:
         return found
 
     def holders(self) -> set[ServerId]:
-        """Return the servers that have replicas in the cache."""
+        """Return the IDs of the local chunk servers whose replica files this cache holds open."""
         return {server for server, _ in self._held.copy()}
 
     def _start_watcher(self) -> list[SharedFd]:
-        """Start the cleanup thread if needed; if that fails, evict and return all files. The caller holds the lock."""
+        """Start the thread that closes unused replica files, unless it is running. The caller holds the lock.
+
+        If the thread cannot be started, evict and return all cached files.
+        """
         if self._watcher is None and not self._is_closed:
             watcher = threading.Thread(target=self._watch, name="dfs-let-go", daemon=True)
             try:
@@ -215,7 +218,7 @@ class LocalReplicas:
         return []
 
     def _watch(self) -> None:
-        """Evict deleted, idle and orphaned replicas until the cache is empty (thread entry point)."""
+        """Close deleted and idle replica files, and those of stopped servers, until none is open. Runs in a thread."""
         doubtful: set[ServerId] = set()
         while not self._closing.wait(WATCH_S):
             try:
@@ -232,14 +235,17 @@ class LocalReplicas:
                 log.exception("let_go_failed")
 
     def _open_channels(self) -> set[ServerId]:
-        """Drop the channels that their servers closed; return the remaining servers. The caller holds the lock."""
+        """Drop connections that chunk servers have closed; return the remaining servers. The caller holds the lock."""
         ended = [server for server, channel in self._channels.items() if _has_ended(channel)]
         for server in ended:
             self._channels.pop(server).close()
         return set(self._channels)
 
     def _evict(self, oldest_s: float, ended: set[ServerId]) -> list[SharedFd]:
-        """Evict and return the files that are idle, deleted or from `ended` servers. The caller holds the lock."""
+        """Evict and return replica files that are idle, deleted or of the stopped servers in `ended`.
+
+        The caller holds the lock.
+        """
         keys = [
             key
             for key, replica in self._held.items()
@@ -278,9 +284,10 @@ class LocalReplicas:
         return replica
 
     def _ask(self, server: ServerInfo, request: OpenReplica) -> tuple[OpenReplicaReply, int] | None:
-        """Return the server's reply and the passed descriptor, which the caller owns; None on any error.
+        """Ask a local chunk server for a replica's file descriptor over its Unix socket.
 
-        A channel is either in use by one thread or idle in `_channels`.
+        Return the reply and the descriptor, which the caller must close, or None on any error. A connection is either
+        in use by one thread or idle in `_channels`.
         """
         deadline = Deadline.after(patience_s(SOCKET_TIMEOUT_S, self._timeout_s))
         with self._lock:
@@ -313,7 +320,7 @@ class LocalReplicas:
 
 
 def _has_ended(channel: LocalChannel) -> bool:
-    """Return whether an idle channel is dead. An idle channel is readable only at end of file."""
+    """Return whether the server closed an idle connection. Such a connection is readable only at end of file."""
     try:
         return channel.is_broken or channel.wait_readable(NOW)
     except DfsError:

@@ -38,7 +38,7 @@ Stream = Callable[[int, int], Iterator[memoryview]]  # yields the file range [st
 
 @dataclass(slots=True)
 class _Answer:
-    """The reply for chunk range [`start`, `end`), consumed up to `position`."""
+    """A chunk server's reply to a read of chunk range [`start`, `end`), received up to `position`."""
 
     located: Located
     start: int
@@ -68,7 +68,7 @@ class _Answer:
         return data
 
     def abandon(self) -> None:
-        """Abandon the rest of the reply by closing its channel."""
+        """Abandon the rest of the reply by closing its connection."""
         if self.asked is not None:
             self.asked.channel.close()
             self.asked = None
@@ -88,7 +88,7 @@ class ReadAhead:
         relocate: Relocate,
         path: str,
     ) -> None:
-        """Prepare to read the file range `span`. Bytes beyond `sealed_size` are read with `stream`."""
+        """Prepare to read the file range `span`. `stream` reads the bytes beyond `sealed_size`, in the open chunk."""
         self._table = table
         self._reader = reader
         self.position, self._end = span.start, span.stop
@@ -104,13 +104,13 @@ class ReadAhead:
         reader.ahead.add(self)
 
     def read(self, length: int) -> bytes:
-        """Return the next `length` bytes, which must all be in the span."""
+        """Return the next `length` bytes, which must lie within the file range given to the constructor."""
         if not self._rest and length and (whole := self._take(length)) is not None:
             return whole
         return filled(length, self.fill)
 
     def fill(self, view: memoryview) -> None:
-        """Fill `view` with the next bytes, which must all be in the span."""
+        """Fill `view` with the next bytes, which must lie within the file range given to the constructor."""
         got = 0
         while got < len(view):
             if not self._rest:
@@ -132,7 +132,10 @@ class ReadAhead:
             close()
 
     def _take(self, length: int) -> bytes | None:
-        """Return the next `length` bytes if they are whole blocks; otherwise refill `_rest` and return None."""
+        """Return the next `length` bytes if they are whole checksum blocks of the current reply.
+
+        Otherwise, read the next data into the buffer `_rest` and return None.
+        """
         if self.position >= self._sealed_end:
             self._tail = self._tail or self._stream(self.position, self._end)
             self._rest = next(self._tail)
@@ -152,7 +155,7 @@ class ReadAhead:
     # --- replies ----------------------------------------------------------------------------------------------
 
     def _current_reply(self) -> _Answer:
-        """Return the reply that holds the next bytes, and send the following request when it is due."""
+        """Return the server reply that holds the next bytes; near its end, send the request for the following range."""
         answer = self._answer
         if answer is None or answer.position == answer.end:
             answer, self._next = self._next or self._ask(self.position), None
@@ -211,7 +214,7 @@ class ReadAhead:
         return data
 
     def _read(self, answer: _Answer, size: int, asked: Asked | None = None) -> bytes:
-        """Read the next blocks on the slow path. `asked` is a late outstanding request, which may be hedged."""
+        """Read the next blocks with failover and retries. `asked` is a request already sent whose reply is late."""
         located, at = answer.located, answer.position
 
         def read(view: memoryview) -> None:

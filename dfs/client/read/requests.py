@@ -59,7 +59,7 @@ class IntoMemory:
 
 
 class InPieces:
-    """A read destination that calls `take(piece, file offset)`. Each piece is valid only until the next call."""
+    """A read destination that passes each verified buffer to `take(data, file offset)` and then reuses the buffer."""
 
     def __init__(self, plan: ReadPlan, take: Callable[[memoryview, int], None]) -> None:
         self._plan = plan
@@ -75,7 +75,7 @@ class InPieces:
 
 
 class Asked(NamedTuple):
-    """A request sent to a server at monotonic time `at_s`. `error` is set if it has already failed."""
+    """A read request sent to a chunk server at monotonic time `at_s`. `error` is set if it has already failed."""
 
     server: ServerInfo
     channel: Channel
@@ -166,7 +166,7 @@ class _ChunkRead:
 
 
 class BlockReading(_ChunkRead):
-    """A read of a plan's whole blocks, delivered in order to a destination."""
+    """A read of whole checksum blocks of one chunk, delivered in order to a destination."""
 
     def __init__(
         self,
@@ -175,7 +175,7 @@ class BlockReading(_ChunkRead):
         destination: IntoMemory | InPieces,
         asked: Asked | None = None,
     ) -> None:
-        """Create the read. `asked` is an outstanding request for all of its blocks."""
+        """Create the chunk read. `asked` is a request for all of its blocks that has already been sent, if any."""
         super().__init__(plan, cancellation, asked)
         self._destination = destination
         self._position = plan.block_offset
@@ -190,7 +190,7 @@ class BlockReading(_ChunkRead):
         return m.ReadChunk(self.extent.handle, self.extent.token, self._position, self.left)
 
     def receive(self, channel: Channel) -> None:
-        """Receive the reply to `request`. Verified pieces are kept even if a later piece fails."""
+        """Receive the server's reply to `request`. Data that was verified is kept even if later data is corrupt."""
         start, end = self._position, self.plan.block_end
         received = channel.receive(Deadline.after(self.stall_s))
         reply = expect(received.message, m.ReadChunkReply)
@@ -209,7 +209,7 @@ class BlockReading(_ChunkRead):
             self._position += size
 
     def read_inline(self) -> None:
-        """Complete the read from an inline chunk."""
+        """Complete the read from the chunk data that a master sent with the file's metadata (an inline chunk)."""
         position, end = self._position, self.plan.block_end
         view = self._destination.window(position, end - position)
         view[:] = inline_content(self.extent)[position:end]
@@ -253,7 +253,7 @@ class RangeReading(_ChunkRead):
     def __init__(
         self, plan: ReadPlan, cancellation: Cancellation, slices: Sequence[Slice], asked: Asked | None = None
     ) -> None:
-        """Create the read. `asked` is an outstanding request, allowed only for a single range."""
+        """Create the read. `asked` is a request that has already been sent, allowed only if there is a single range."""
         super().__init__(plan, cancellation, asked)
         self._slices = slices
         self._done = 0

@@ -53,14 +53,14 @@ def system_cluster_hint(named: str | None, environ: Mapping[str, str], settings:
         return ""
     key = "config" if settings.config else "masters"
     meant = settings.config or "these masters"
-    return f"your settings name {meant}; for this machine's own cluster ({own}): dfs config --unset {key}"
+    return f"your settings select {meant}; to use the system-wide cluster ({own}), run: dfs config --unset {key}"
 
 
 def no_cluster() -> ConfigError:
     """Return the error for a missing cluster configuration, with instructions."""
     directory = configuration.SYSTEM_CONFIG.parent
     is_closed = directory.is_dir() and not os.access(directory, os.X_OK)
-    more = f"; this machine has one in {directory}, which only its owner and group may read" if is_closed else ""
+    more = f"; this machine has a cluster in {directory}, which only its owner and group may read" if is_closed else ""
     return ConfigError(f"{NO_CLUSTER}{more}")
 
 

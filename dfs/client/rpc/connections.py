@@ -1,7 +1,7 @@
 """The connection pool, cluster access parameters, read options and fork detection.
 
-A channel is either in use by one thread or idle in the pool. After an error it must be closed rather than returned, so
-that a late reply cannot be mistaken for the reply to the next request.
+A connection (`Channel`) is either in use by one thread or idle in the pool. After an error it must be closed rather
+than returned, so that a late reply cannot be mistaken for the reply to the next request.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FRESH_S = 0.25  # a connection used this recently is not checked; the request it
 
 
 class ChannelPool:
-    """A thread-safe pool of connections. Bulk and ordinary channels to an address are pooled separately."""
+    """A thread-safe connection pool. Connections for bulk data and those for other requests are pooled separately."""
 
     def __init__(self, key: ClusterKey, clock: Clock = SYSTEM_CLOCK) -> None:
         self._key = key
@@ -43,13 +43,13 @@ class ChannelPool:
 
     @contextmanager
     def channel(self, address: str, deadline: Deadline, *, bulk: bool = False) -> Iterator[Channel]:
-        """Borrow a channel for a block. It returns to the pool on success and is closed on an error."""
+        """Borrow a connection for a `with` block. It returns to the pool on success and is closed on an error."""
         with self.lent(address, self.take(address, deadline, bulk=bulk), bulk=bulk) as channel:
             yield channel
 
     @contextmanager
     def lent(self, address: str, channel: Channel, *, bulk: bool = False) -> Iterator[Channel]:
-        """Return an already borrowed channel to the pool after the `with` block, or close it on an error."""
+        """Return an already borrowed connection to the pool after the `with` block, or close it on an error."""
         try:
             yield channel
         except BaseException:
@@ -58,11 +58,11 @@ class ChannelPool:
         self.give(address, channel, bulk=bulk)
 
     def take(self, address: str, deadline: Deadline, *, bulk: bool = False) -> Channel:
-        """Return a channel for exclusive use. Return it with `give`, or close it after an error."""
+        """Borrow a connection for exclusive use. Return it with `give`, or close it after an error."""
         return self.take_idle(address, bulk=bulk) or Channel.connect(address, self._key, deadline, bulk=bulk)
 
     def close(self) -> None:
-        """Close the idle channels. Borrowed channels are closed when they are returned."""
+        """Close the idle connections. Borrowed connections are closed when they are returned."""
         with self._lock:
             self._is_closed = True
             idle = [channel for channels in self._idle.values() for _, channel in channels]
@@ -72,7 +72,7 @@ class ChannelPool:
             channel.close()
 
     def take_idle(self, address: str, *, bulk: bool = False) -> Channel | None:
-        """Like `take`, but return None instead of opening a new connection."""
+        """Borrow an idle connection as `take` does, but return None instead of opening a new one."""
         self._owner.check()
         now_s = self._clock.monotonic()
         while True:
@@ -93,7 +93,7 @@ class ChannelPool:
             channel.close()
 
     def give(self, address: str, channel: Channel, *, bulk: bool = False) -> None:
-        """Return a channel to the pool, or close it if it is broken or the pool is full."""
+        """Return a connection to the pool, or close it if it is broken or the pool is full."""
         now_s = self._clock.monotonic()
         with self._lock:
             # Evict expired channels first, so that servers no longer in use do not fill the pool.
@@ -109,7 +109,7 @@ class ChannelPool:
             old.close()
 
     def _evict_expired(self, now_s: float) -> list[Channel]:
-        """Remove and return the expired channels. The caller holds the lock."""
+        """Remove and return the connections that have been idle for too long. The caller holds the lock."""
         oldest = now_s - IDLE_AGE_MAX_S
         taken = [channel for channels in self._idle.values() for since, channel in channels if since < oldest]
         self._idle = {
@@ -125,7 +125,7 @@ next_request_id = itertools.count(1).__next__
 
 
 def exchange(channel: Channel, message: Message, deadline: Deadline) -> Message:
-    """Send a request and return its reply. An `ErrorReply` is returned, not raised, and the channel stays usable."""
+    """Send a request and return its reply. An `ErrorReply` is returned, not raised; the connection stays usable."""
     return receive_answer(channel, message, send_call(channel, message, deadline), deadline)
 
 
@@ -201,7 +201,10 @@ _forks = 0  # fork depth since import; a PID alone is ambiguous, because a dead 
 
 
 def fork_count() -> int:
-    """Return the fork depth, which distinguishes this process from all of its ancestors."""
+    """Return how many forks lie between this process and the one that imported this module.
+
+    The number distinguishes this process from all of its ancestors.
+    """
     return _forks
 
 

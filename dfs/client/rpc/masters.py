@@ -5,8 +5,8 @@ While a master is unresponsive, the client polls the others for a new leader. It
 resending to a leader that is merely slow. An error's `retry` attribute decides what happens next.
 
 A mutation has a call ID (session, sequence) and is resent with that ID until its outcome is known. The masters keep
-each result until `first_unacked` passes it. An abandoned call counts as finished, so the masters reject a delayed
-duplicate of it.
+each result until the client acknowledges it, by sending a higher `first_unacked` sequence number. An abandoned call
+counts as finished, so the masters reject a delayed duplicate of it.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ Send = Callable[[m.Message, Deadline], tuple[m.Message, bool]]  # as `Masters.ca
 
 
 class _InFlight(NamedTuple):
-    """A request in flight to the leader. It times out at `attempt`; other masters are polled from `poll_at`."""
+    """A request in flight to the leader, which times out at the deadline `attempt`.
+
+    From time `poll_at` on, the client also asks the other masters whether there is a new leader.
+    """
 
     address: str
     channel: Channel
@@ -86,7 +89,7 @@ class _CallAttempts:
 
     @property
     def leaderless(self) -> bool:
-        """Whether at least one master replied, and all that replied last reported that there is no leader."""
+        """Whether at least one master replied, and the latest reply of each said that there is no leader."""
         results = [self.last_results.get(address) for address in self.answered]
         return bool(results) and all(result == NO_LEADER for result in results)
 
@@ -171,7 +174,10 @@ class Masters:
     def call_reporting_resends(
         self, message: m.Message, deadline: Deadline, *, is_patient: bool = True
     ) -> tuple[m.Message, bool]:
-        """Return the final reply, possibly an `ErrorReply`, and whether an earlier attempt may have been applied."""
+        """Send a request to the leader; return its reply and whether an earlier attempt may have been applied.
+
+        An `ErrorReply` is returned, not raised.
+        """
         self._owner.check()
         asked = self._ask_leader(message, deadline)
         if isinstance(asked, m.Message):
@@ -366,7 +372,7 @@ class Masters:
     # --- failing a call -------------------------------------------------------------------------------------
 
     def _check_retry(self, message: m.Message, deadline: Deadline, history: _CallAttempts) -> None:
-        """Raise the most informative error if the deadline has passed or another round cannot succeed."""
+        """Return if the masters should be tried again; otherwise raise the most informative error seen so far."""
         waited_s = time.monotonic() - history.started_s
         if not deadline.has_passed:
             if history.answered or history.timeouts or history.is_uncertain:
@@ -427,7 +433,10 @@ def _brief(error: DfsError) -> str:
 
 @dataclass(slots=True)
 class Session:
-    """A client session. Calls are serialized until the first reply confirms that the masters know it (`is_open`)."""
+    """A client session, which makes retries idempotent. Calls run one at a time until the masters confirm it.
+
+    The first reply is that confirmation, and sets `is_open`.
+    """
 
     id: SessionId
     next_sequence: int = 1
@@ -459,11 +468,11 @@ class Calls:
 
     @property
     def session_id(self) -> SessionId:
-        """The session of the next call."""
+        """The ID of the client session that the next mutation will use."""
         return self._session.id
 
     def call(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
-        """Apply the mutation that `build` returns for a call ID exactly once; return its reply or raise its error.
+        """Send a mutation, `build(call ID)`, so that it is applied exactly once; return its reply or raise its error.
 
         `DeadlineExceeded` or `NoQuorum` with the detail `may_have_happened` means that the outcome is unknown.
         """

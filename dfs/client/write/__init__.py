@@ -1,1 +1,1 @@
-"""The write path: allocate chunks, store them on their chains, commit the file."""
+"""The write path: allocate chunks, store them on their chunk servers, and commit the file on the masters."""

@@ -87,15 +87,15 @@ class ChunkReserve:
             return reserve.ready.popleft()
 
     def inline_size_max(self, replication: int) -> int:
-        """Return the maximum size of a chunk sent inline with its commit; 0 if the masters accept none."""
+        """Return the largest chunk that may be stored on the masters instead of on chunk servers; 0 if none may."""
         return self._inline_sizes.get(replication, 0)
 
     def refuse_inline(self) -> None:
-        """Stop sending inline chunks until an allocation reply allows them again."""
+        """Stop sending small chunks to the masters for inline storage, until an allocation reply allows it again."""
         self._inline_sizes.clear()
 
     def forget(self) -> None:
-        """Discard the reserve after the masters rejected a commit, because its chunks may have expired too."""
+        """Discard the preallocated chunks after the masters rejected a commit, because they may have expired too."""
         with self._lock:
             reserves = [*self._reserves.values()]
         for reserve in reserves:
@@ -109,7 +109,7 @@ class ChunkReserve:
             return self._reserves.setdefault(replication, _Reserve())
 
     def _refill(self, reserve: _Reserve, replication: int, deadline: Deadline) -> None:
-        """Allocate a batch and double the next batch size. Errors from the masters propagate."""
+        """Preallocate a batch of chunks and double the next batch's size. Errors from the masters propagate."""
         bad = tuple(self.health.bad(time.monotonic()))
         wanted = m.Allocate(reserve.batch, replication, is_kept=True)
         reserve.chunk_size, targets = self.allocate(wanted, [bad], deadline)
@@ -121,8 +121,8 @@ class ChunkReserve:
     ) -> tuple[int, list[WriteTarget]]:
         """Return the chunk size and newly allocated chunks.
 
-        Use the first of `exclusions` that leaves enough servers. If none does, exclude nothing: a server that failed
-        recently is better than no server.
+        `exclusions` lists alternative sets of servers to avoid; use the first that leaves enough servers. If none does,
+        exclude nothing: a server that failed recently is better than no server.
         """
         asked_s = boot_s()
         reply: m.AllocateReply | None = None
@@ -134,14 +134,16 @@ class ChunkReserve:
         if reply is None:
             reply = self.masters.call(wanted, m.AllocateReply, deadline)
         if not reply.chunks or reply.chunk_size <= 0:
-            raise ProtocolError("a master allocated no chunks; check that its version matches")
+            raise ProtocolError("a master allocated no chunks; check that it runs this version of dfs")
         self._inline_sizes[wanted.replication] = reply.inline_size_max
         age_max_s = min(AGE_MAX_S, COMMIT_SHARE * reply.commit_within_s, TOKEN_SHARE * reply.write_within_s)
         times = asked_s + age_max_s, asked_s + reply.commit_within_s, reply.keep_within_s
         servers, targets = reply.servers, []
         for chunk in reply.chunks:
             if not chunk.chain or not all(0 <= index < len(servers) for index in chunk.chain):
-                raise ProtocolError("a master returned an invalid replication chain; check that its version matches")
+                raise ProtocolError(
+                    "a master returned an invalid replication chain; check that it runs this version of dfs"
+                )
             chain = tuple(servers[index] for index in chunk.chain)
             targets.append(WriteTarget(chunk.handle, chunk.token, chain, *times))
         return reply.chunk_size, targets
@@ -199,7 +201,7 @@ class Keeper:
 
 
 class Allocator:
-    """Allocates the chunks of one upload, taking the first from the reserve. Thread-safe."""
+    """Allocates the chunks of one upload, starting with one that the client has preallocated. Thread-safe."""
 
     def __init__(self, reserve: ChunkReserve, replication: int, timeout_s: float) -> None:
         self._reserve = reserve
@@ -227,7 +229,7 @@ class Allocator:
 
     @property
     def inline_size_max(self) -> int:
-        """The maximum size of a chunk sent inline with its commit; 0 if the masters accept none."""
+        """The largest size of a chunk that may be stored on the masters instead of on chunk servers; 0 if none may."""
         return self._reserve.inline_size_max(self._replication)
 
     def expect(self, count: int) -> None:
@@ -273,7 +275,10 @@ class Allocator:
         return self._ready.popleft()
 
     def keep(self, length: int, *, waits: bool = False) -> None:
-        """Start keepalives if a chunk of `length` bytes suggests a long upload, or the commit `waits` for others."""
+        """Start the keepalives that stop the masters from expiring this upload, if it may take long.
+
+        That is the case if a chunk of `length` bytes is large, or if the commit is deferred (`waits`).
+        """
         with self._lock:
             is_long = length >= min(self._chunk_size or KEPT_SIZE, KEPT_SIZE)
             if (is_long or waits) and self._first is not None and self._first.keep_within_s:
@@ -292,7 +297,10 @@ class Allocator:
             )
 
     def end(self, *, is_abandoned: bool) -> None:
-        """Stop the keepalives. An abandoned large upload is freed immediately; a small one expires within minutes."""
+        """Stop the upload's keepalives.
+
+        The chunks of an abandoned upload are freed immediately if it is large, and otherwise expire within minutes.
+        """
         with self._lock:
             is_kept, first = self._is_kept, self._first
         if not is_kept or first is None:

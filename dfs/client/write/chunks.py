@@ -51,7 +51,7 @@ class WriteTarget:
     keep_within_s: int = 0  # as in AllocateReply
 
     def is_on(self, servers: Collection[ServerId]) -> bool:
-        """Return whether one of `servers` is in the chain."""
+        """Return whether one of `servers` is in this chunk's replication chain."""
         return any(server.server_id in servers for server in self.chain)
 
 
@@ -62,9 +62,9 @@ class ChunkSource(Protocol):
     def length(self) -> int: ...
 
     def pieces(self) -> Iterator[memoryview]:
-        """Yield the data in pieces, each valid until the next.
+        """Yield the chunk's data in buffers, each valid until the next.
 
-        All pieces but the last are whole blocks. A chunk of up to `STORE_SIZE_MAX` bytes is one piece.
+        All buffers but the last hold whole checksum blocks. A chunk of up to `STORE_SIZE_MAX` bytes is one buffer.
         """
 
 
@@ -172,7 +172,7 @@ def sync_s(length: int) -> float:
 
 
 def _in_one_message(target: WriteTarget, rest: tuple[str, ...], source: ChunkSource) -> tuple[m.StoreChunk, memoryview]:
-    """Return the request and payload that store a small chunk on a server and forward it to `rest`."""
+    """Return the request and payload that make a server store a small chunk and forward it to the servers `rest`."""
     (data,) = source.pieces()
     checksums = block_checksums(data)
     return m.StoreChunk(target.handle, target.token, rest, checksums, combine_blocks(checksums, len(data))), data
@@ -186,7 +186,7 @@ def _send_pieces(
     cancellation: Cancellation,
     stall_s: float,
 ) -> m.FinishChunk:
-    """Send a chunk's data, each piece within `stall_s`; return the `FinishChunk` message to send next."""
+    """Send a chunk's data, allowing `stall_s` per buffer; return the `FinishChunk` message to send next."""
     checksums = bytearray()
     sent = 0
     for piece in source.pieces():
@@ -196,7 +196,7 @@ def _send_pieces(
         with _chain_errors(target, stall_s, channel):
             if channel.wait_readable(Deadline(0.0)):  # a reply this early can only be an error
                 expect(channel.receive(Deadline.after(stall_s)).message, m.WriteChunkReply)
-                raise ProtocolError(f"{channel.address} acknowledged a chunk before its end")
+                raise ProtocolError(f"{channel.address} acknowledged a chunk before all of its data was sent")
             channel.send(m.WriteData(listed), Deadline.after(stall_s), payload=piece)
         sent += len(piece)
         reached(sent)
@@ -218,7 +218,7 @@ def _server_errors(server: ServerInfo) -> Iterator[None]:
 
 @contextmanager
 def _chain_errors(target: WriteTarget, stall_s: float, channel: Channel | None = None) -> Iterator[None]:
-    """Convert a chain error to `ChunkNotWritten`, preferring an error reply still readable on `channel`."""
+    """Convert a replication chain's failure to `ChunkNotWritten`, using the error reply on `channel` if one arrived."""
     try:
         yield
     except DfsError as error:

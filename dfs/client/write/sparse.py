@@ -21,7 +21,7 @@ HOLES_MAX: Final = 8192  # per file; uses a sixteenth of the extent limit, which
 
 
 def select_holes(holes: Iterable[range], fraction: float = 1.0) -> list[range]:
-    """Return the largest holes, in file order. An upload of a `fraction` of a file gets that share of `HOLES_MAX`."""
+    """Return the largest holes, in file order: at most `HOLES_MAX` times the `fraction` of the file being uploaded."""
     large = (hole for hole in holes if len(hole) >= HOLE_SIZE_MIN)
     return sorted(heapq.nlargest(max(1, int(HOLES_MAX * fraction)), large, key=len), key=lambda hole: hole.start)
 
@@ -58,7 +58,7 @@ class FileData:
             self.size += len(data)
 
     def pieces(self, offset: int, length: int) -> Iterator[memoryview]:
-        """Yield a range of the concatenated data, as `SourceFile.pieces` does."""
+        """Yield a range of the file's data, in which offsets skip the holes, in buffers each valid until the next."""
         buffer = memoryview(bytearray(min(PIECE_SIZE, length)))
         for start in range(offset, offset + length, PIECE_SIZE):
             piece = buffer[: min(PIECE_SIZE, offset + length - start)]

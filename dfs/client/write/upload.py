@@ -54,7 +54,7 @@ class Part(ChunkSource, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """A chunk whose data is completely available."""
+    """The data of a chunk to upload that is completely available, unlike one that is still being written."""
 
     offset: int
     length: int
@@ -62,7 +62,7 @@ class _Part:
 
 
 class Upload(Caller):
-    """Uploads files. Thread-safe; the chunk reserve is the only state kept between calls."""
+    """Uploads files. Thread-safe; the preallocated chunks are the only state kept between calls."""
 
     def __init__(
         self,
@@ -120,7 +120,10 @@ class Upload(Caller):
         raise AssertionError("the last round returns or raises")
 
     def begin(self, commit: Commit, replication: int, size: int) -> Allocator:
-        """Check that a commit of `size` bytes could succeed, and return an allocator, which the caller must end."""
+        """Check that the masters would accept `size` bytes for this file, and return the upload's chunk allocator.
+
+        The caller must call the allocator's `end` method.
+        """
         if isinstance(commit, m.AppendExtents):
             replication = self._replication_for(commit)
         self._check(commit, size, replication, is_looked_up=False)
@@ -158,7 +161,7 @@ class Upload(Caller):
         self._commit(commit, chunks, m.CommitManyReply)
 
     def store_pack(self, data: memoryview, name: str, replication: int, cancellation: Cancellation) -> NewChunk:
-        """Store `data` as one chunk; `name` describes it in error messages."""
+        """Store `data`, the content of several small files, as one chunk; `name` describes it in error messages."""
         if len(data) <= self._reserve.inline_size_max(replication):
             return _inline_chunk(bytes(data))
 
@@ -169,7 +172,7 @@ class Upload(Caller):
             return self.store_part(_Part(0, len(data), pieces), name, allocator, lambda _sent: None, cancellation)
 
     def _store_refused(self, chunk: NewChunk, replication: int) -> NewChunk:
-        """Store a chunk on chunk servers after the masters refused it as an inline chunk."""
+        """Store a small chunk on chunk servers after the masters refused to hold its data inline."""
         part = _Part(0, chunk.length, lambda: iter((memoryview(chunk.content),)))
         with self._allocator(replication) as allocator:
             return self.store_part(
@@ -190,7 +193,10 @@ class Upload(Caller):
     def _commit(
         self, commit: Commit | m.CommitMany | m.CommitTogether, chunks: tuple[NewChunk, ...], reply: type[T]
     ) -> T:
-        """Send `commit` with `chunks` exactly once. If inline chunks are refused, store them and commit again."""
+        """Commit `chunks` to a file exactly once, with the request `commit`.
+
+        If the masters refuse to hold small chunks inline, store those on chunk servers and commit again.
+        """
         try:
             return self._change(lambda call: replace(commit, call=call, chunks=chunks), reply)
         except errors.Conflict:  # the chunks may have expired, for example after a step of the masters' clock
@@ -271,10 +277,12 @@ class Upload(Caller):
         *,
         may_be_inline: bool = True,
     ) -> NewChunk:
-        """Store one chunk, retrying with a new handle on other servers. Return a small chunk inline instead.
+        """Store one chunk, retrying with a new handle on other servers.
 
-        Fail when the time without progress, summed over all attempts, exceeds the timeout plus the fsync allowance.
-        Fail earlier if all servers keep refusing.
+        A chunk that is small enough for the masters to hold inline is returned with its data instead.
+
+        Fail when the time without progress, summed over all attempts, exceeds the timeout plus the time allowed for
+        fsync. Fail earlier if all servers keep refusing.
         """
         if may_be_inline and part.length <= allocator.inline_size_max:
             (content,) = map(bytes, part.pieces())
@@ -386,7 +394,7 @@ def _small(source: Path | BinaryIO, size_max: int) -> bytes | None:
 
 
 def _inline_chunk(content: bytes) -> NewChunk:
-    """Return a chunk that is sent inline with its commit."""
+    """Return a chunk whose data is sent to the masters in the commit request instead of to chunk servers."""
     return NewChunk(ChunkHandle(b""), len(content), crc32c(content), (), content)
 
 
@@ -402,7 +410,7 @@ def _file_parts(file: SourceFile | FileData, allocator: Allocator, path: str) ->
 
 
 def _stream_parts(stream: BinaryIO, allocator: Allocator, path: str, check: Callable[[int], None]) -> Iterator[_Part]:
-    """Yield a stream's chunks as they are read. A chunk's buffer is freed with the last reference to its part."""
+    """Yield a stream's chunks as they are read. A chunk's buffer is freed when the last reference to it is dropped."""
     index, offset, chunk_size = 0, 0, CHECK_FIRST_SIZE
     while True:
         chunk = StreamChunk()
