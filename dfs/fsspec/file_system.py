@@ -133,14 +133,17 @@ class DfsFileSystem(AbstractFileSystem):
         return self.describe(self.client.stat(path)) | _link_fields(status)
 
     def _target_info(self, path: str) -> dict[str, Any]:
-        """Return `info` without the fields that describe a link, which saves a request."""
+        """Return the fsspec info dictionary of a path after following symbolic links.
+
+        Unlike `info`, this omits the fields that describe the link itself, which saves a request.
+        """
         return self.describe(self.client.stat(self._strip_protocol(path)))
 
     def size(self, path: str) -> int:
         return cast(int, self._target_info(path)["size"])
 
     def checksum(self, path: str) -> int:
-        """Return a number that changes when the file does. It depends on fixed fields, so callers can store it."""
+        """Return a number that changes when the file does. It is stable across releases, so callers can store it."""
         info = self._target_info(path)
         return int(tokenize({key: info[key] for key in CHECKSUM_KEYS}), 16)
 
@@ -625,7 +628,7 @@ def _link_fields(status: FileStatus) -> dict[str, Any]:
 
 
 def _content(value: Any) -> Any:
-    """Prepare a value of `pipe` for the client, which would take a string as the name of a local file."""
+    """Convert a value passed to `pipe` to upload data; reject a string, which `DfsClient` would take as a file name."""
     if isinstance(value, str):
         raise TypeError("a bytes-like object is required, not 'str'; encode the text, or use `write_text`")
     if not isinstance(value, bytes | bytearray):

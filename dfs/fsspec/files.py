@@ -207,7 +207,7 @@ class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
         return True
 
     def seekable(self) -> bool:
-        """Return False, except to a module in `WRAPPERS`.
+        """Return False, unless the caller is one of the fsspec or pandas modules in `WRAPPERS`.
 
         `TextIOWrapper` checks the position only of a seekable file, and would otherwise write a byte order mark in the
         middle of a file that is opened for appending.
@@ -281,7 +281,7 @@ class AtomicTransaction(Transaction):
 
 
 def _is_closed_by_failed_block() -> bool:
-    """Return whether a module in `WRAPPERS` is closing the file because its `with` block raised."""
+    """Return whether a context manager of fsspec or pandas is closing the file because its `with` block raised."""
     error = sys.exc_info()[1]
     if error is None:
         return False

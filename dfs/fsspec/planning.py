@@ -1,7 +1,8 @@
 """The (source, target) pairs of `copy`, `get` and `put`.
 
 fsspec has many rules for where a file ends up: trailing slashes, patterns, lists, existing directories. To follow them
-exactly, these functions run fsspec's own methods against a recorder. The caller then transfers the files in batches.
+exactly, these functions run fsspec's own methods against a stub file system that records each transfer. The caller then
+transfers the files in batches.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ def _each(convert: Callable[[str], str], operand: Any) -> Any:
 
 
 def _remote(url: str) -> str:
-    """Return a cluster path as the recorder sees it: normalized, with its trailing slash, in the local encoding.
+    """Return a cluster path for fsspec's path expansion: normalized, with any trailing slash, in the local encoding.
 
     fsspec concatenates parts of local and cluster paths, so both must be in the same encoding.
     """
@@ -99,7 +100,7 @@ def _remote(url: str) -> str:
 
 
 def _stored(path: str) -> str:
-    """Inverse of `_remote`."""
+    """Convert a path from the local encoding, which fsspec's path expansion uses, back to a cluster path."""
     return to_path(paths.from_local(path))
 
 
