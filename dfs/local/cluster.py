@@ -159,7 +159,7 @@ class LocalCluster:
             return f"(no log: {error.strerror or error})"
 
     def reasons(self) -> dict[str, str]:
-        """Return the logged exit reason of each node in `died`; empty if there is none, as after SIGKILL."""
+        """Return the logged exit reason of each node that crashed; empty if it logged none, as after SIGKILL."""
         return {name: exit_reason_in(self._last_lines(name)) for name in self.died()}
 
     def log_reasons(self) -> dict[str, str]:

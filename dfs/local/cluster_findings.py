@@ -178,7 +178,7 @@ def leaderless_masters(masters: Sequence[MasterStatus]) -> list[str]:
 
 
 def outdated_config_finding(leader: str, source: str) -> Finding:
-    """Report that the configuration `source` lacks the address of the current leader."""
+    """Return the check result for a configuration `source` that lacks the address of the current leader."""
     why = "this client can find the leader only while one of the listed masters still responds"
     todo = "copy cluster.ini from a master to this machine"
     return fail("config", source, f"out of date: the address of the leader, {leader}, is not listed", why, todo)

@@ -1,4 +1,4 @@
-"""The findings of `dfs doctor`, and parsers that extract from a daemon's log why it exited or cannot join."""
+"""The check results of `dfs doctor`, and parsers that find in a daemon's log why it exited or cannot join."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ NAMES_MAX = 8  # names listed in one finding
 
 
 class Level(enum.Enum):
-    """The severity of a finding: OK needs no action, WARN is a risk, FAIL is a current failure."""
+    """The severity of a `dfs doctor` check result: OK needs no action, WARN is a risk, FAIL is a current failure."""
 
     OK = "OK"
     WARN = "WARN"
@@ -20,7 +20,7 @@ class Level(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check: `what` was found `where`, `why` it matters, and the fix (`todo`).
+    """The result of one `dfs doctor` check: `what` was found `where`, `why` it matters, and the fix (`todo`).
 
     `topic` is a category such as config, secret, layout, disk, fsync, limits, memory or ports.
     """

@@ -141,7 +141,7 @@ def diagnose_secret(
         todo = f"run `chmod go-w {shell_quote(str(Path(where).parent))}`"
         yield warn("secret", where, "its directory is writable by other users", why, todo)
     elif is_edited:
-        why = "the mark is part of the secret, so a copy without it is rejected by the nodes that have it"
+        why = "the byte-order mark counts as part of the secret, so copies with and without it do not match"
         yield warn("secret", where, "begins with a byte-order mark", why, "copy the file itself from another node")
     else:
         yield ok("secret", where, "readable, and protected from other users")
@@ -245,7 +245,9 @@ def _check_fsync(directory: DirectoryFacts, where: str) -> Finding:
     topic, fix = "fsync", "put data_dir or data_dirs on a local disk"
     lost = "a power failure loses acknowledged writes"
     if directory.file_system in MEMORY_FILE_SYSTEMS:
-        return fail(topic, where, f"in-memory file system ({directory.file_system})", f"{lost}: all of them", fix)
+        return fail(
+            topic, where, f"in-memory file system ({directory.file_system})", f"{lost} and all other data on it", fix
+        )
     if directory.file_system in NETWORK_FILE_SYSTEMS:
         what = f"network file system ({directory.file_system})"
         return warn(topic, where, what, "it is a single point of failure, and fsync may not be durable", fix)

@@ -168,7 +168,10 @@ def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> P
 
 @lru_cache(maxsize=1)
 def _spawned(_second: int) -> dict[bytes, ProcessIdentity]:
-    """Return the daemons started by `spawn`, keyed by log path. The argument limits scans to one per second."""
+    """Return the daemons started by `spawn`, keyed by log path.
+
+    The argument is only a cache key, which limits the scans of /proc to one per second.
+    """
     found = {}
     variable = FILE_VARIABLE.encode() + b"="
     for pid in (int(entry) for entry in os.listdir(_PROC) if entry.isdigit()):  # noqa: PTH208 - names are enough

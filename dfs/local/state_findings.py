@@ -67,12 +67,15 @@ def diagnose_empty_masters(masters: Sequence[MasterStatus], config: ClusterConfi
 
 
 def is_state_missing(cluster: GetClusterStatusReply) -> bool:
-    """Return whether the servers hold more unknown replicas than the masters know chunks."""
+    """Return whether the masters seem to have lost their metadata.
+
+    This is assumed if the chunk servers hold more unknown replicas than there are chunks in the metadata.
+    """
     return cluster.stray_count > cluster.space.chunk_count and not cluster.is_imported
 
 
 def may_be_missing(cluster: GetClusterStatusReply) -> bool:
-    """Return whether `is_state_missing` could become true once the servers have reported all their replicas."""
+    """Return whether the masters may prove to lack their metadata once all servers have reported their replicas."""
     has_chunks = any(server.chunk_count for server in cluster.servers)
     return has_chunks and not cluster.space.chunk_count and not cluster.is_imported
 
@@ -84,7 +87,7 @@ def missing_state_text(cluster: GetClusterStatusReply) -> str:
 
 
 def stray_replicas_text(cluster: GetClusterStatusReply) -> str:
-    """Describe the replicas that the masters do not know, when `is_state_missing` is false."""
+    """Describe the replicas that the masters have no metadata for, in a cluster whose other metadata is intact."""
     replicas = count_text(cluster.stray_count, "replica")
     if cluster.is_imported:
         return f"keeping {replicas} written after the imported export; no file refers to them"
@@ -92,7 +95,7 @@ def stray_replicas_text(cluster: GetClusterStatusReply) -> str:
 
 
 def recovery_text(masters: Iterable[MasterConfig]) -> str:
-    """Return instructions for recovering a missing state. `masters` comes from cluster.ini and may be empty."""
+    """Return instructions for recovering the masters' missing metadata. `masters`, from cluster.ini, may be empty."""
     locations = ", ".join(f"{master.name} in {master.data_dir}" for master in masters)
     where = f" (they expect their state here: {locations})" if locations else ""
     return (
