@@ -1,1 +1,1 @@
-"""Synchronize a local directory tree and a tree in the cluster: filters, listings, plans and resumable transfers."""
+"""Synchronize a local directory tree with one in the cluster: filters, listings, comparison and resumable transfers."""

@@ -1,7 +1,7 @@
-"""Plan the attribute pass of a sync: the modes, owners, groups and times that -p, -o, -g and -t preserve.
+"""Determine the modes, owners, groups and times that a sync with -p, -o, -g or -t must set in the target.
 
-This pass runs after all content has been transferred, because creating or removing an entry changes the time of its
-directory, and a read-only directory cannot be filled.
+The attributes are set after all content has been transferred, because creating or removing an entry changes the time of
+its directory, and a read-only directory cannot be filled.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Preserve(NamedTuple):
 
 
 class Update(NamedTuple):
-    """The attributes to set on one target entry; the path "" is the root."""
+    """The attributes to set on one entry in the target; the path "" is the target directory itself."""
 
     path: str
     changes: NewAttributes
@@ -56,7 +56,10 @@ ListAttributes = Callable[[str], Mapping[str, Attributes]]
 
 
 def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> NewAttributes | None:
-    """Return what to set on the target, or None if it is up to date or does not correspond to the source."""
+    """Return the attributes to set on a target entry so that it matches the source, or None if there are none.
+
+    Also return None for a device, for entries of different types, and for regular files with different mtimes.
+    """
     kind = stat.S_IFMT(source.mode)
     if kind != stat.S_IFMT(target.mode) or kind in (stat.S_IFCHR, stat.S_IFBLK):
         return None

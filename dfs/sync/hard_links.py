@@ -1,7 +1,8 @@
-"""Plan the hard links of a sync with -H.
+"""Determine which hard links a sync with -H must create.
 
-The steps for all names of a source file are held back until the whole tree is planned. One name, the primary, is then
-transferred unless it is up to date, and the other names become hard links to it. Memory use is one step per such name.
+Files with several names (hard links) are deferred until the whole tree has been compared. One name, the primary, is
+then transferred unless it is up to date, and the other names become hard links to it. One `Step` per such name is held
+in memory.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class HardLinks:
         self._is_replaced: dict[str, bool] = {}  # by primary whose target is up to date: whether it is a new inode
 
     def hold(self, step: Step) -> bool:
-        """Hold back the step if it is for a name of a file with hard links; return whether it is."""
+        """Defer the sync action `step` if its source file has several hard links; return whether it was deferred."""
         if not step.entry.inode or step.action not in _COSTS:
             return False
         names = self._by_path[step.path] = self._by_entry.setdefault(step.entry, [])
@@ -30,11 +31,11 @@ class HardLinks:
         return True
 
     def primaries(self) -> list[Step]:
-        """Return the step for each file's primary name, the one whose data is transferred, sorted by path."""
+        """Return one sync action per hard-linked file, for the name whose data is transferred, sorted by path."""
         return sorted((names[0] for names in self._by_entry.values()), key=lambda step: step.path.split("/"))
 
     def names(self, path: str) -> list[str]:
-        """Return the paths of all names of the source file `path`, the primary first."""
+        """Return all hard links of the source file `path`, starting with the one whose data is transferred."""
         return [step.path for step in self._by_path.get(path, ())] or [path]
 
     def existing_count(self, step: Step) -> int:
@@ -48,7 +49,7 @@ class HardLinks:
             self._is_replaced[path] = is_replaced
 
     def take_links(self) -> Iterator[tuple[str, Step]]:
-        """Yield (primary path, step) for each name that must be linked to a primary recorded since the last call."""
+        """Yield (existing path, action) for each hard link to create to the files recorded since the last call."""
         recorded, self._is_replaced = self._is_replaced, {}
         for primary, *others in self._by_entry.values():
             if primary.path in recorded:

@@ -57,7 +57,7 @@ def _local_checksum(path: Path) -> str:
 
 
 class SparseAppender:
-    """A writer for a file opened for appending that turns all-zero pieces into holes."""
+    """A writer for a file opened for appending that creates a hole for each buffer that contains only zeros."""
 
     def __init__(self, file: io.FileIO) -> None:
         self._file = file
@@ -73,7 +73,7 @@ class SparseAppender:
 def upload_large(
     client: DfsClient, source: Path, target: str, entry: Entry, progress: Progress, part_size: int
 ) -> FileStatus:
-    """Upload a local file in parts; raise `Conflict` if it no longer matches `entry`."""
+    """Upload a large local file resumably; raise `Conflict` if it has changed since it was listed as `entry`."""
     partial_file = paths.join(paths.parent(target), part_name(paths.basename(target), entry))
     status: FileStatus | None = None
     with contextlib.suppress(NotFound):
@@ -105,7 +105,7 @@ def upload_large(
 
 
 def set_remote_time(client: DfsClient, path: str, source: Path, entry: Entry) -> None:
-    """Give a cluster file the exact mtime of a local file; raise `Conflict` if that no longer matches `entry`."""
+    """Give a cluster file the exact mtime of a local file; raise `Conflict` if that changed since it was listed."""
     time_ns = _check_unchanged(source, entry).st_mtime_ns
     try:
         client.utime(path, ns=(time_ns, time_ns))
@@ -114,7 +114,7 @@ def set_remote_time(client: DfsClient, path: str, source: Path, entry: Entry) ->
 
 
 def download_part_name(name: str, status: FileStatus) -> str:
-    """Return the name of the partial file for one version of a cluster file."""
+    """Return the name of the temporary file in which a resumable download of one version of a file accumulates."""
     return part_name(name, remote_entry(status), f"{status.inode} {status.version}")
 
 

@@ -117,7 +117,7 @@ def scan_directory(directory_fd: int) -> CompactListing:
 
 
 def list_with_inodes(directory: Path) -> dict[str, Entry]:
-    """List a directory for -H, with the identity of each entry that has several hard links."""
+    """List a local directory for `sync -H`, with an inode identifier for each entry that has several hard links."""
     found = {}
     with os.scandir(directory) as entries:
         for entry in entries:

@@ -1,7 +1,7 @@
-"""Plan the content pass of a sync: compare two listings and return the steps.
+"""Compare the source and target listings of a sync, and return the entries to create, replace or remove.
 
-A file is unchanged if its size and modification time are equal on both sides. Names and link targets on both sides
-are in the cluster's form (`dfs.paths.decode_name`).
+A file is unchanged if its size and modification time are equal on both sides. Names and link targets on both sides are
+decoded with `dfs.paths.decode_name`.
 """
 
 from __future__ import annotations
@@ -60,10 +60,10 @@ NO_SPECIAL_FILES: Final[Mapping[bytes, Entry]] = {}
 
 
 class CompactListing(Mapping[str, Entry]):
-    """A listing that can be compared without creating an object per file.
+    """A directory listing, stored in columns, that can be compared without creating an object per file.
 
-    `special` describes the entries whose size is `SPECIAL_SIZE`. `undated` holds the indexes of files whose time is
-    only their upload time.
+    `special` describes the entries that are neither files nor directories; `SPECIAL_SIZE` is stored as their size.
+    `undated` holds the indexes of files whose time is only their upload time.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class Action(Enum):
 
 
 class Step(NamedTuple):
-    """One action. `entry` describes the source; `old` is the target entry to remove first."""
+    """The action that a sync takes for one path. `entry` is the source; `old` is a target entry to remove first."""
 
     action: Action
     path: str
@@ -153,7 +153,7 @@ class Step(NamedTuple):
 
 
 class PlanOptions(NamedTuple):
-    """The options that determine the plan."""
+    """The options that determine which entries a sync creates, replaces or removes."""
 
     deletes: bool = False  # remove entries that are missing from the source
     by_content: bool = False  # compare files of the same size, whatever their times
@@ -175,7 +175,10 @@ Protection = Callable[[str, Type], str]  # returns why a target entry must not b
 
 
 def part_name(name: str, entry: Entry, version: str = "") -> str:
-    """Return the name of the partial file for a large file. `version` identifies the content of a cluster file."""
+    """Return the name of the temporary file in which a resumable transfer of a large file accumulates.
+
+    `version` identifies the content of a cluster file.
+    """
     suffix = f"-{_digest(version)}" if version else ""
     return f".{name[:50]}.{_digest(f'{entry.size} {entry.time_ms} {name}')}{suffix}.dfs-part"
 
@@ -194,12 +197,12 @@ def is_unchanged(source: Entry, target: Entry) -> bool:
 
 
 def child_path(directory: str, name: str) -> str:
-    """Join a name to a path that is relative to the transfer root."""
+    """Join a name to a path that is relative to the synchronized directory."""
     return f"{directory}/{name}" if directory else name
 
 
 def plan_directory(source: Listing, target: Listing, plan_options: PlanOptions) -> list[Step]:
-    """Return the steps for one pair of directories, sorted by name."""
+    """Return the actions that make one target directory match its source directory, sorted by name."""
     needs_all_entries = plan_options.by_content or plan_options.hard_links
     unchanged = None if needs_all_entries else subdirectories_if_equal(source, target)
     if unchanged is not None:  # fast path: most directories have not changed
@@ -228,7 +231,7 @@ def _without_parts(listing: Listing) -> Listing:
 
 
 def _expired_parts(source: Listing, target: Listing, plan_options: PlanOptions) -> list[Step]:
-    """Return the steps that remove old partial files which this sync cannot resume."""
+    """Return the actions that remove old temporary files of interrupted transfers which this sync cannot resume."""
     old = [
         name
         for name in sorted(filter(is_part, target))
@@ -250,7 +253,7 @@ def _expired_parts(source: Listing, target: Listing, plan_options: PlanOptions) 
 
 
 def _step(name: str, entry: Entry, existing: Entry | None, plan_options: PlanOptions) -> Step | None:
-    """Return the step for a source entry, or None if the target is up to date."""
+    """Return the action that brings a source entry to the target, or None if the target is up to date."""
     if not plan_options.transfers(entry.type):
         return Step(Action.SKIP, name, entry)
     if existing is None or existing.type is not entry.type:
@@ -279,11 +282,11 @@ def plan_tree(
     protection: Protection | None = None,
     check_roots: Callable[[Listing, Listing], None] | None = None,
 ) -> Iterator[Step]:
-    """Yield the steps for two trees, sorted by name, each directory before its contents.
+    """Yield the actions that make the target tree match the source, sorted by name, each directory before its contents.
 
-    Paths are relative; "" is the root. A lister returns None for an unreadable directory, and nothing below it is
-    changed. `check_roots` receives the filtered root listings before the first step and may raise. Memory use is one
-    directory per level.
+    Paths are relative; "" is the root. If a listing function returns None for an unreadable directory, nothing below
+    that directory is changed. `check_roots` receives the filtered root listings before the first action and may raise.
+    One directory per level is held in memory.
     """
     guard = _Guard(list_target, plan_options.rules, protection)
 
@@ -363,14 +366,14 @@ def _included(directory: str, listing: Listing, rules: Rules) -> Listing:
 
 
 class _Guard(NamedTuple):
-    """The check that every destructive step passes: excluded and protected target entries stay, at any depth."""
+    """Keeps a sync from deleting or overwriting excluded and protected entries at any depth of the target."""
 
     list_target: Lister
     rules: Rules
     protection: Protection | None
 
     def substitutes(self, step: Step) -> list[Step] | None:
-        """Return the steps to run instead of `step`, or None if it is safe."""
+        """Return safe actions to replace `step` if it would destroy an excluded or protected entry, else None."""
         existing = step.entry if step.action in (Action.REPLACE, Action.COMPARE, Action.UNCHANGED) else step.old
         if existing is None or step.action is Action.EXPIRE or (not self.rules and self.protection is None):
             return None
@@ -385,7 +388,7 @@ class _Guard(NamedTuple):
         return [*steps, Step(Action.CONFLICT, step.path, step.entry, reason=reason)]
 
     def _partial_removal(self, path: str, entry: Entry) -> list[Step] | None:
-        """Return the steps that remove as much of an entry as is allowed, or None if all of it may be removed."""
+        """Return the actions that remove a target entry except its excluded or protected parts; None if it has none."""
         if self.protection is not None and (reason := self.protection(path, entry.type)):
             return [Step(Action.KEEP, path, reason=reason)]
         if entry.type is not Type.DIRECTORY:

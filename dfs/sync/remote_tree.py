@@ -22,11 +22,11 @@ SUBTREE_ENTRIES_MAX: Final = 20_000  # the largest subtree whose attributes are 
 
 
 class RemoteTree:
-    """List cluster directories by relative path, prefetching the next page of directories.
+    """Lists cluster directories by relative path. Each request fetches a page of many directories, ahead of use.
 
-    This is fastest in the order of `plan_tree`; skipping a page costs one more request. `fetch` returns the page that
-    starts at a path. `list_one` lists a directory that no page describes fully; its second argument says whether the
-    directory may contain files with open tails.
+    This is fastest in the depth-first order of `plan_tree`; skipping a page costs one more request. `fetch` returns the
+    page that starts at a path. `list_one` lists a directory that no page describes fully; its second argument says
+    whether the directory may contain files that are open for record append.
     """
 
     def __init__(self, fetch: Callable[[str], ListDirectoriesReply], list_one: Callable[[str, bool], Listing]) -> None:
@@ -65,7 +65,7 @@ class RemoteTree:
 
 
 def listing_from_columns(directory: ListedDirectory) -> CompactListing:
-    """Convert the columns of a directory to a listing."""
+    """Convert a directory from the columnar form in which the masters send it to a sync listing."""
     names = paths.encode_name(directory.names.decode()).split(b"\0")[1:]
     stats = dict(zip(names, zip(directory.sizes, directory.times_ms, strict=True), strict=True))
     special: dict[bytes, Entry] = {}
@@ -82,7 +82,8 @@ def listing_from_columns(directory: ListedDirectory) -> CompactListing:
 def list_directory(client: DfsClient, directory: str, *, may_have_appends: bool, with_inodes: bool = False) -> Listing:
     """List one directory of the cluster.
 
-    A listing counts appended records a few seconds late. With `may_have_appends`, the sizes are exact.
+    The file sizes in the masters' listing lag a few seconds behind record appends. With `may_have_appends`, the exact
+    sizes are fetched.
     """
     statuses = {status.path: status for status in client.list(directory)}
     names = [name for name, status in statuses.items() if stat.S_ISREG(status.mode)] if may_have_appends else []
@@ -99,7 +100,7 @@ def list_directory(client: DfsClient, directory: str, *, may_have_appends: bool,
 
 
 def remote_entry(status: FileStatus, *, with_inode: bool = False) -> Entry:
-    """Return the listing entry for a status.
+    """Convert a cluster file's status to an entry of a sync listing.
 
     A file that still has its creation time and its first version was uploaded without its modification time.
     """
