@@ -24,9 +24,10 @@ def handle_of(path: str) -> ChunkHandle:
 
 @dataclass(slots=True)
 class MemoryInspection:
-    """Reports each non-empty file as one chunk on c1, c2 and c3. `files` yields (path, content, replication).
+    """A fake inspection API that reports each non-empty file as one chunk on the servers c1, c2 and c3.
 
-    `replicas` overrides a path's servers, by number. `found` sets verification results by (path, server name).
+    `files` yields (path, content, replication). `replicas` overrides a path's servers, by number. `found` sets
+    verification results by (path, server name).
     """
 
     files: Callable[[], Iterable[tuple[str, bytes, int]]]

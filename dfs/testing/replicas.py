@@ -23,7 +23,7 @@ SMALL_VOLUME: Final = 8 * 1024  # bytes: a few records fill one
 
 
 def roomy(_path: Path) -> Space:
-    """Report a disk with constant free space."""
+    """Stand in for the disk space query, and always report 1 GB free."""
     return Space(10**9, 10**9)
 
 
@@ -31,7 +31,7 @@ def roomy(_path: Path) -> Space:
 def small_volumes(
     path: Path, *, fsync: bool = False, volume_size: int = SMALL_VOLUME, volume_chunk_max: int = VOLUME_CHUNK_MAX
 ) -> Iterator[FileStore]:
-    """Open a store on one data directory whose volumes are full after a few records."""
+    """Open a chunk store on one data directory, with volume files so small that a few replicas fill one."""
     store = FileStore(
         [path],
         "test",
@@ -48,7 +48,7 @@ def small_volumes(
 
 
 def put(store: ChunkStore, data: bytes = DATA, handle: ChunkHandle | None = None) -> Replica:
-    """Publish `data` as a replica, by default of a new chunk."""
+    """Write `data` to a chunk store as a complete replica, by default of a new chunk."""
     writer = store.create(handle or new_chunk_handle())
     try:
         for start in range(0, len(data), PIECE_SIZE):
@@ -127,15 +127,15 @@ def flip(path: Path, offset: int) -> None:
 
 
 def quarantined(disk: Path) -> list[str]:
-    """Return the names in the quarantine of a data directory, sorted."""
+    """Return the sorted names of the corrupt files in a data directory's quarantine directory."""
     return sorted(path.name for path in (disk / "quarantine").iterdir())
 
 
 def volumes_of(disk: Path) -> list[Path]:
-    """Return the volumes of a data directory in the order of their names."""
+    """Return the volume files (containers of small replicas) of a data directory, sorted by name."""
     return sorted((disk / "volumes").glob("*.vol"))
 
 
 def record_size(length: int) -> int:
-    """Return the bytes that a replica of `length` takes in a volume."""
+    """Return the bytes that a replica of `length` bytes occupies in a volume file, including its overhead."""
     return HEADER_SIZE + file_size(length)
