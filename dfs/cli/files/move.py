@@ -240,7 +240,7 @@ def _to_target(
 
 
 def _warn_of_local_operand(cli: Cli, typed: tuple[str, ...]) -> None:
-    """Warn if only one side has a `dfs:` prefix: the user probably takes the other side for a local path."""
+    """Warn if only one of the source and target has a `dfs:` prefix: the user probably thinks the other is local."""
     *sources, target = typed
     prefixed = [without_address(source) != source for source in sources]
     if without_address(target) == target:
