@@ -363,7 +363,11 @@ class _Generator:
         tar = self.pick(["", "-p", "-p --acls --xattrs", "--overwrite"])
         # -I and -c: the default comparison of modification times would depend on the speed of the test.
         rsync = self.pick(["-aI", "-ac", "-aAXc", "-aI --inplace", "-ac --delete", "-rI", "-aIS", "-aI --no-W"])
+        # rsync sets a time only if it differs, which fails for a user other than the owner. All recent times are equal.
+        window = "--modify-window=3600"
+        rsync += f" {window}"
         links = "-H --no-inc-recursive"  # otherwise rsync hangs, on any file system, if the target is not writable
+        backup = f"-a {window} {links} --link-dest=$(realpath {source})"
         linked = f"mkdir -p {source} {target}; cp -pT {old} {source}/b; ln -fT {source}/b {source}/c"
         return "sh", self.pick(
             [
@@ -391,6 +395,6 @@ class _Generator:
                 f"{linked}; cp -{self.pick(['a', 'al', 'alf'])}T {source} {target}",
                 f"{linked}; tar -C {source} {archive} -S . | tar -C {target} -x {tar}",
                 f"{linked}; rsync {links} {rsync} {source}/ {target}",
-                f"{linked}; rm -rf {target}; rsync -a {links} --link-dest=$(realpath {source}) {source}/ {target}",
+                f"{linked}; rm -rf {target}; rsync {backup} {source}/ {target}",
             ]
         )
