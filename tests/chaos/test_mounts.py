@@ -22,13 +22,19 @@ LIGHT = replace(LOAD, think_s=0.2, copy_s=1.0)  # leave the CPU to the mounts
 @needs_mounts
 def test_mount_guarantees_hold_under_faults(tmp_path: Path) -> None:
     plan = sequential_plan("kill-leader", "kill-all-masters") + sequential_plan("kill-server", "pause-server")
-    report = run_chaos(1, 12, directory=tmp_path, plan=plan, means=["mounts"], late_s=60, load=LIGHT)
-    text = "\n".join(lines(report))
-    assert report.outcome == "clean", text
-    assert KILL_MOUNT in report.verdict.faults or any(KILL_MOUNT in reason for reason in report.skipped), text
-    checked = [one.checked for one in report.verdict.promises if one.name.startswith("mounts: ")]
-    assert len(checked) == 4
-    assert not any(count.startswith("0 ") for count in checked), text
+    exercised = set()
+    for seed in range(1, 5):  # on a busy machine, one short run may not exercise every check
+        directory = tmp_path / str(seed)
+        directory.mkdir()
+        report = run_chaos(seed, 12 * seed, directory=directory, plan=plan, means=["mounts"], late_s=60, load=LIGHT)
+        text = "\n".join(lines(report))
+        assert report.outcome == "clean", text
+        assert KILL_MOUNT in report.verdict.faults or any(KILL_MOUNT in reason for reason in report.skipped), text
+        promises = [one for one in report.verdict.promises if one.name.startswith("mounts: ")]
+        exercised |= {one.name for one in promises if not one.checked.startswith("0 ")}
+        if len(exercised) == 4:
+            break
+    assert len(exercised) == 4, text
 
 
 @needs_mounts
