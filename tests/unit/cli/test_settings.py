@@ -89,7 +89,7 @@ def test_unreachable_cluster_hints_at_the_system_cluster(run: Run, tmp_path: Pat
     for command, code in (("ls", 4), ("status", 4), ("admin masters", 4), ("doctor", 1)):
         said = run("--timeout", "0.1", *command.split(), connected=False)
         assert said.exit_code == code
-        assert f"({own}): dfs config --unset config" in said.output
+        assert f"({own}), run: dfs config --unset config" in said.output
     assert "--unset" not in run("--timeout", "0.1", "--config", tried, "ls", connected=False).stderr
 
 

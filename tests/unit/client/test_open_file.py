@@ -87,5 +87,5 @@ def test_failed_lookup_is_retried() -> None:
 def test_pages_that_do_not_follow_each_other_are_refused() -> None:
     masters = Masters([10] * 4, 2)
     table = ExtentTable(masters.locate(0), lambda _index: masters.locate(3))
-    with pytest.raises(ProtocolError, match="wrong page of extents"):
+    with pytest.raises(ProtocolError, match="wrong part of the file's extent list"):
         table.find(25)
