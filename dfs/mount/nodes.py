@@ -128,7 +128,7 @@ class Node:
         self.aliases: tuple[tuple[Node, str], ...] = ()  # other cached names, oldest first
         self.validated: str | tuple[int, int] = ""  # see `Names.is_still_named`
         # Attributes
-        self.has_attributes = False  # false after a remote change, an unlink or a handover
+        self.has_attributes = False  # false after a remote change, a feed gap, an unlink or a handover
         self.inherited_gid: int | None = None  # the group of new entries, in a setgid directory
         self.acls = NO_ACLS  # the system.* extended attributes, which come with each status
         self.no_xattrs_s = 0.0  # when it was last known to have no extended attributes
@@ -620,6 +620,8 @@ class Nodes:
         """Record since when the change feed has had no gap (`inf` while it is down); return all nodes."""
         with self._lock:
             self._tracked_s = since_s
+            for node in self._nodes.values():  # the default ACL or group of a directory may have changed in the gap
+                self._drop_cached(node)
             return list(self._nodes.values())
 
     def changed_remotely(self, inode: int) -> list[Node]:

@@ -87,3 +87,11 @@ def test_a_file_is_young_for_an_hour_after_its_creation(monkeypatch: pytest.Monk
     assert file.is_young
     file.created_s = 999.0
     assert not file.is_young
+
+
+def test_a_gap_in_the_change_feed_invalidates_inherited_attributes() -> None:
+    nodes = Nodes(status(1, Kind.DIRECTORY, "/"))
+    directory = nodes.refer(nodes.root, "d", status(2, Kind.DIRECTORY))
+    directory.has_attributes = True
+    nodes.track(0.0)
+    assert not directory.has_attributes
